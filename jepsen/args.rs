@@ -1,4 +1,4 @@
-//! The command line of the suite.
+//! Command-line arguments of the fault injection suite.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

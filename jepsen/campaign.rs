@@ -1,7 +1,7 @@
-//! Many runs: a soak, all named plans, the mutations, and the repeats and shrinking of one plan.
-//!
-//! Each run adds a line to the file of its series. A later call continues the series from those lines, as
-//! long as the product's sources are the same.
+//! Executes series of test runs: a soak test, all named plans, the mutation tests, or the
+//! repetition and shrinking of one plan. Each run appends a line to the results file of its series.
+//! A later invocation resumes the series from that file, provided that Regent's source code is
+//! unchanged.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Why the suite cannot go on, or why a fault has missed. People read it, and no code tells its kinds apart.
+//! The error type that explains why the suite cannot continue, or why a fault had no effect. It is
+//! plain text for a human reader, because no code needs to distinguish kinds of errors.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! The process of one holder of the workloads `lease` and `resource`. It runs until it is killed.
+//! Entry point of one lease holder process for the `lease` and `resource` workloads. The process
+//! runs until it is killed.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Ctrl-C and SIGTERM. They end the faults early, so that the suite can still remove its lab.
+//! Handles Ctrl-C and SIGTERM by ending the faults early, so that the suite can still remove its
+//! test cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

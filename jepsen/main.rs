@@ -1,10 +1,10 @@
-//! regent-jepsen: the fault suite against real processes. `README.md` says how to run it and read its
-//! results.
+//! regent-jepsen injects faults into real Regent processes, and never retries a run to get a
+//! different verdict. `README.md` explains how to run it and read the results.
 //!
-//! - `plan`: what is done, and when. `faults`: how. `stage`: the lab, its clients and its health.
-//! - `run`: one run. `campaign`: series of runs. `life`: operations in any order, on one service.
-//!
-//! The suite never retries a run to get another verdict.
+//! - `plan` defines which faults occur and when, and `faults` injects them.
+//! - `stage` manages the test cluster, its clients and its health checks.
+//! - `run` executes one run, and `campaign` a series of runs.
+//! - `life` applies operations in any order to one service.
 
 mod args;
 mod campaign;

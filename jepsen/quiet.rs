@@ -1,6 +1,6 @@
-//! The quiet time before the first fault, in which the clients must have their rates.
-//!
-//! This only decides when the faults begin. The verdict counts again, from the complete histories.
+//! Waits before the first fault until the clients reach their required operation rates. This only
+//! determines when the faults begin, because the verdict recomputes the rates from the complete
+//! histories.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,5 @@
-//! One run: make the stage, start the clients, do the rounds, read everything back, and judge.
+//! Executes one test run. It sets up the test cluster, starts the clients, injects the rounds of
+//! faults, reads all data back and computes the verdict.
 
 use std::fs;
 use std::path::{Path, PathBuf};

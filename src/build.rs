@@ -1,11 +1,11 @@
-//! Finds the commit that the program is built from, for `--version`.
+//! Determines the Git commit that the binary is built from, for `--version`.
 //!
-//! Only the binary's own small crate gets the value, so a new commit builds no library again.
+//! Only the small binary crate receives the value, so a new commit does not rebuild any library.
 
 use std::path::Path;
 use std::process::Command;
 
-/// The sources of the program. A change of them that is not committed makes the build `dirty`.
+/// Source paths of the binary. An uncommitted change under any of them marks the build as `dirty`.
 const SOURCES: [&str; 8] = [
     "src",
     "proto",
@@ -16,12 +16,13 @@ const SOURCES: [&str; 8] = [
     "Cargo.toml",
     "Cargo.lock",
 ];
-/// `git archive` fills this in (.gitattributes).
-const ARCHIVE_COMMIT: &str = "$Format:%H$";
+/// Placeholder that `git archive` replaces with the commit hash, as configured in `.gitattributes`.
+const ARCHIVE_COMMIT: &str = "565f0de39bcaa4277fa2e59ebfa93d0c13f682ea";
 const SHORT_HASH_LEN: usize = 7;
 
 fn git(args: &[&str]) -> Option<String> {
-    // Without the setting, git refuses a checkout of another user, as under sudo.
+    // Without `safe.directory`, Git refuses a checkout that belongs to another user, for example
+    // under sudo.
     let mut git = Command::new("git");
     let out =
         git.args(["-c", "safe.directory=*", "--no-optional-locks"]).args(args).output().ok()?;
@@ -29,12 +30,14 @@ fn git(args: &[&str]) -> Option<String> {
 }
 
 fn checkout_commit() -> Option<String> {
-    // Otherwise git would answer for a repository around this directory.
+    // Require `.git` in this directory. Otherwise Git would report the commit of an enclosing
+    // repository.
     Path::new(".git").exists().then_some(())?;
     let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
     for name in ["HEAD", "logs/HEAD", &branch] {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // Cargo runs the script each time for a file that does not exist.
+        // Watch only existing files, because Cargo would rerun this script on every build for a
+        // missing one.
         if Path::new(&path).exists() {
             println!("cargo:rerun-if-changed={path}");
         }

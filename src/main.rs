@@ -1,4 +1,5 @@
-//! The one binary: everything is in `regent-cli`, so that it can be tested as a library.
+//! Entry point of the `regent` binary. All logic is in `regent-cli`, so that it can be tested as a
+//! library.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The examples of docs/rust.md.
+//! The code examples for the Rust client that appear in docs/rust.md.
 
 use std::error::Error;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
-//! The checker of `audit`: the chain verifies, and it holds each acknowledged change once (S14).
-//!
-//! The hash is computed here, without the product's code. An export may begin after the first record,
-//! and a node that is behind may end it early. A change outside of the export is therefore a gap.
+//! Checks the `audit` workload against the audit completeness rule (S14): the hash chain must
+//! verify and contain each acknowledged change exactly once. Hashes are recomputed here without
+//! Regent's code. A change outside the exported range is only a gap in the check, because an export
+//! may start after the first record and a lagging coordinator may end it early.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! The checker of `bank`: each read of all accounts shows the same accounts and the same total.
-//!
-//! It never compares a balance with the transfers, because lease mode may lose whole transfers. Half of
-//! a transfer changes the total in both modes.
+//! Checks the `bank` workload: every read of all accounts must show the same accounts and the same
+//! total. Individual balances are not compared with the transfers, because lease mode may lose
+//! whole transfers. A partially applied transfer changes the total, so it is detected in both lease
+//! mode and quorum mode.
 
 use serde_json::{Map, Value};
 

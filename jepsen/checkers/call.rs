@@ -1,7 +1,6 @@
-//! An operation as a whole: its `invoke` line together with its end.
-//!
-//! Checkers compare the times of two operations only through [`surely_before`], so that each of them
-//! allows for the error of the clocks.
+//! Represents a complete operation, which pairs an `invoke` line of a history with its completion.
+//! Checkers compare the times of two operations only through [`surely_before`], so that they all
+//! allow for clock error.
 
 use std::collections::{BTreeMap, HashMap};
 

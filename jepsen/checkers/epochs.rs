@@ -1,10 +1,12 @@
-//! Epoch order: no operation has a lower epoch than one that surely ended before it began (S1, S4, S5).
+//! Checks that no operation has a lower epoch than one that certainly ended before it began, as the
+//! rules for a single writer (S1), stale commands (S4) and lease exclusivity (S5) require.
 //!
 //! ```text
 //! epoch 2        ├──x──┤
 //! epoch 1     ├────y─────┤   ├──z──┤      y overlaps x; z breaks the order
 //! ```
-//! A pause of a client only widens its operation, so it never causes a finding. Epochs of different
+//!
+//! A client pause only lengthens an operation, so it never causes a finding. Epochs of different
 //! scopes are never compared.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -1,16 +1,15 @@
-//! Writes histories as EDN, so that tools of other authors can check them.
+//! Exports histories as EDN, so that third-party tools can check them.
 //!
 //! | file | tool |
 //! |---|---|
 //! | `append.edn` | Elle, list-append |
-//! | `bank.edn` | the bank checker of Jepsen |
-//! | `election-N.edn`, in the order of the elections' names | Knossos, register |
+//! | `bank.edn` | Jepsen's bank checker |
+//! | `election-N.edn`, numbered in order of election name | Knossos, register |
 //!
-//! Lists and accounts are never edited. Elle therefore reports a loss that a grant allowed.
-//!
-//! A register is weaker than an election. It holds the pair of epoch and value, and it leaves out
-//! resignations and answers without a holder. A grant that only a read shows becomes a write with an
-//! unknown outcome.
+//! Lists and accounts are exported unedited, so Elle also reports data loss that a failover was
+//! allowed to cause. An election is exported as a weaker model, a register of epoch and value,
+//! which omits resignations and reads without a holder, and treats a grant seen only by a read as a
+//! write with an unknown outcome.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};

@@ -1,27 +1,26 @@
-//! The lines of a history: one JSON Lines file for each workload, with the fields of Jepsen and a few more.
-//!
-//! A client writes `invoke` before it sends, and then one of `ok`, `fail` and `info` with the same `process`.
-//! After an `info` that process number is never used again. An `invoke` without an end counts as `info`.
+//! Defines the history format: one JSON Lines file per workload, with Jepsen's fields and a few
+//! more. A client writes `invoke` before it sends a request, and then `ok`, `fail` or `info` with
+//! the same `process` number, which is never reused after an `info`. An `invoke` without a
+//! completion counts as `info`, and `null` represents a list that does not exist, or a primary or
+//! version that a route does not report.
 //!
 //! | workload | `f` | `value` of `ok` | other fields of `ok` |
 //! |---|---|---|---|
 //! | `append` | `txn` | `[["append",7,31],["r",9,[2,5]]]` | `at`, `epoch`, `path`, `scope`, `last` |
 //! | `bank` | `transfer` | `{"from":1,"to":2,"amount":5}` | `at`, `epoch`, `path`, `scope` |
 //! | `bank` | `read` | `{"0":100,"1":95}`: all accounts | `at`, `epoch`, `path`, `scope` |
-//! | `lease` | `held` | `true`; answers "no" are not recorded | `epoch`, `scope` |
+//! | `lease` | `held` | `true`; negative answers are not recorded | `epoch`, `scope` |
 //! | `resource` | `write` | a number; `fail`: the guard refused | `epoch`, `scope` |
 //! | `election` | `campaign` | the first value, a unique number | `epoch` that it won, `scope` |
 //! | `election` | `proclaim` | a unique number; `fail`: refused | `epoch` (also in `invoke`), `scope` |
 //! | `election` | `resign` | `null` | `epoch` (also in `invoke`), `scope` |
-//! | `election` | `read` | the holder's value; `null`: no holder is named | highest `epoch` ever, `scope` |
+//! | `election` | `read` | the holder's value; `null`: no holder is reported | highest `epoch` ever, `scope` |
 //! | `watch` | `change` | `{"revision":81,"name":"w/3"}`: a writer's change was acknowledged | |
 //! | `watch` | `snapshot` | `{"revision":80}`: events follow it; a later one means "compacted" | `path` |
 //! | `watch` | `event` | `{"revision":81,"name":"w/3"}` | `path`: the watcher |
-//! | `routes` | `route` | `{"primary":"pg2","version":7}` | `path`, `scope`, `epoch` if told |
+//! | `routes` | `route` | `{"primary":"pg2","version":7}` | `path`, `scope`, `epoch` if reported |
 //! | `audit` | `change` | as in `watch`; `invoke` and `info` have the name, which is unique | |
-//! | `audit` | `export` | how many records `audit-export.jsonl` has | |
-//!
-//! A list that does not exist is `null`. So is a primary or a version that a route does not tell.
+//! | `audit` | `export` | the number of records in `audit-export.jsonl` | |
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

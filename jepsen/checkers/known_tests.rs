@@ -1,4 +1,5 @@
-//! Each run in `jepsen/known` gives exactly the verdict in its `expected.json`.
+//! Tests that each recorded run in `jepsen/known` produces exactly the verdict in its
+//! `expected.json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,7 +1,7 @@
-//! The judges of a life's application: its rows, its errors, its pauses, and `status` beside them.
-//!
-//! All times are milliseconds of the wall clock, because a restore names its moment so. A restore makes the
-//! history a tree, and the ledger finds the rows of a moment by following the rewinds back:
+//! Checks the application's rows, errors and write pauses in a lifecycle test, and compares them
+//! with what `status` showed. All times are wall-clock milliseconds, because a restore specifies
+//! its target that way. Restores turn the history into a tree, so the ledger finds the rows of a
+//! point in time by following the restores backwards:
 //!
 //! ```text
 //! rows   1 2 3 | 4 5 | 6 7        the service now has 1 2 3 6 7,

@@ -1,7 +1,7 @@
-//! regent-checkers: recorded histories in, a verdict out.
-//!
-//! No checker reads a socket or the product's state, and this crate uses no crate of Regent. The same
-//! files give the same verdict on every machine. Only a search that runs out of time differs: it is a gap.
+//! regent-checkers computes a verdict from the recorded operation histories of a test run. It reads
+//! neither sockets nor Regent's state and depends on no Regent crate, so the same files give the
+//! same verdict on every machine. The only exception is a search that times out, which is reported
+//! as a gap in the check.
 
 mod append;
 mod audit;

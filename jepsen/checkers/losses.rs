@@ -1,12 +1,12 @@
-//! Decides whether the role changes that Regent has shown explain the rows that a life's service lacks.
-//!
-//! A promotion can discard only the last rows of the primary that it replaces:
+//! Decides whether the role changes that Regent reported explain the rows that are missing in a
+//! lifecycle test. A promotion can discard only the last rows of the primary that it replaces:
 //!
 //! ```text
 //! pg1   1 2 3 [4 5] │            4 and 5 are a gap, which the grant to pg2 can explain.
 //! pg2               grant  6 7   It cannot explain the loss of 2 while 3 survives, or the loss of 6.
 //! ```
-//! A loss of unknown size lifts only the limit on the length of such a gap.
+//!
+//! A reported loss of unknown size removes only the limit on the length of such a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,6 @@
-//! Planted errors: each checker must object to a history that is wrong on purpose.
-//!
-//! A checker that has gone blind passes every run, for example after a client renamed a field. A planted
-//! error shows this with the run's own data. It never reaches a file.
+//! Injects deliberate errors into a run's history, which each checker must then detect. Otherwise a
+//! broken checker would pass every run, for example after a client renamed a field. The injected
+//! errors are never written to a file.
 
 use crate::call::Call;
 use crate::history::Op;

@@ -1,4 +1,5 @@
-//! What the product promised in a run: the only thing that checkers take from it. It is `promises.json`.
+//! The guarantees that Regent gave during a run, as stored in `promises.json`. They are the only
+//! information that the checkers take from Regent.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
-//! Reads the files of a run, and rejects a history that no correct client could have written.
-//!
-//! It never skips a malformed line: a checker would then blame the product for the missing operation.
+//! Reads the files of a run, and rejects a history that no correct client could have written. A
+//! malformed line is never skipped, because a checker would then blame Regent for the missing
+//! operation.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,7 +1,7 @@
-//! The checker of `routes`: a consumer never goes back, and it gives an old primary up in time (S8).
-//!
-//! The history of `append` says when a new primary surely worked. The checker never takes that time from
-//! the product. An answer that names no primary is never late.
+//! Checks the `routes` workload against the route freshness rule (S8): a consumer never returns to
+//! an older route, and drops an old primary in time. The time at which a new primary certainly
+//! worked comes from the `append` history, never from Regent. An answer without a primary never
+//! counts as late.
 
 use std::collections::BTreeMap;
 

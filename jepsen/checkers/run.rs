@@ -1,6 +1,5 @@
-//! Checks the directory of one run: each history as it was recorded, and then with planted errors.
-//!
-//! It never writes to the directory.
+//! Checks each history in a run's directory, first as recorded and then with deliberately injected
+//! errors. The directory is never modified.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Collects what one checker finds, and bounds how much of it is kept.
+//! Collects the findings of one checker, and limits how many of them are kept.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a checker says.
+//! The result types of a checker: the outcome of a check and its individual findings.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub struct Check {
     /// Why the history proves too little, such as a search that ran out of time, or a planted error that the
     /// checker missed.
     pub gaps: Vec<String>,
-    /// What was checked, such as `acknowledged` and `role_changes`.
+    /// What was checked, such as `acknowledged` and `role_change_outages`.
     pub counts: BTreeMap<String, u64>,
 }
 

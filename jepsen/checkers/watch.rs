@@ -1,8 +1,7 @@
-//! The checker of `watch`: a watcher sees each change once and in order, or gets a new snapshot (S12).
-//!
-//! Revisions are not dense, so a step from 80 to 85 proves nothing. A revision is missing only if a
-//! writer or another watcher knows it. All watchers must therefore watch the same names. A watcher that
-//! is merely behind breaks no rule.
+//! Checks the `watch` workload against the ordered watch delivery rule (S12): a watcher sees each
+//! change once and in order, or receives a new snapshot. Revisions are not consecutive (a jump from
+//! 80 to 85 proves nothing), so a revision counts as missing only if a writer or another watcher
+//! saw it, and all watchers must watch the same names. A watcher that merely lags violates no rule.
 
 use std::collections::BTreeMap;
 

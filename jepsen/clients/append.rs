@@ -1,6 +1,6 @@
-//! The workload `append`: transactions of one to four reads and appends, on lists in PostgreSQL or Valkey.
-//!
-//! Each element is unique in its list, so a read shows the whole order of that list's writes.
+//! The `append` workload runs transactions of one to four reads and appends on lists in PostgreSQL
+//! or Valkey. Each element is unique within its list, so a read reveals the complete order of that
+//! list's writes.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The workload `bank`: transfers between accounts, and reads of all of them.
+//! The `bank` workload transfers amounts between accounts and reads all balances.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The workloads `watch` and `audit`: one writer makes elections with unique names, and watchers see them.
+//! The `watch` and `audit` workloads, in which one writer creates elections with unique names and
+//! watchers observe them.
 
 use std::time::Duration;
 

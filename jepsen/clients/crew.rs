@@ -1,4 +1,5 @@
-//! The tasks of all clients. They end together, and the end of one before that is noticed.
+//! Runs the tasks of all workload clients and stops them together. A task that ends early is
+//! reported.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! The workload `election`: candidates campaign, proclaim and resign, while readers ask for the leader.
+//! The `election` workload, in which candidates campaign, proclaim values and resign while readers
+//! query the current leader.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! Recording a history.
-//!
-//! Each program of a run appends to its own part of a history, one write for each line, so a killed program
-//! loses nothing. [`merge`] sorts the parts by time.
+//! Records the history of client operations. Each process appends to its own part of the history
+//! with one write per line, so a killed process loses nothing. [`merge`] combines the parts in time
+//! order.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

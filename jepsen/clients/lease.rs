@@ -1,7 +1,7 @@
-//! The workload `lease`: holders take turns, and record each time that they believe that they hold the lease.
-//!
-//! A holder reads the clock before and after it asks the library. A pause only widens that interval, so it
-//! causes no false alarm. An overlap between two samples stays unseen.
+//! The `lease` workload, in which holders take turns and record each time that they believe they
+//! hold the lease. A holder reads the clock before and after it queries the client library, so a
+//! pause only widens that interval and causes no false positive. An overlap that falls between two
+//! samples is not detected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,6 @@
-//! regent-clients: the workloads of the fault suite and of `regent selftest`, one file for each.
-//!
-//! A client records what it asked and what it was told, and judges nothing. If it cannot know whether an
-//! operation took effect, it records `info`.
+//! regent-clients contains the workloads of the fault injection suite and of `regent selftest`, one
+//! per file. A client only records its requests and responses, and checks nothing. If it cannot
+//! know whether an operation took effect, it records `info`.
 
 pub mod append;
 pub mod bank;

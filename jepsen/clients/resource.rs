@@ -1,7 +1,6 @@
-//! The workload `resource`: holders write to a guard that compares epochs, also long after their lease.
-//!
-//! The guard listens on a socket in the file system, which no cut of the network reaches. So a holder
-//! that has lost its nodes still reaches the guard.
+//! The `resource` workload, in which holders write to a guard that compares epochs, even long after
+//! their lease has expired. The guard listens on a Unix socket, which network partitions do not
+//! affect. A holder that has lost contact with the coordinators can therefore still reach it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The workload `routes`: consumers ask nodes, DNS, agents and proxies which instance is the primary.
+//! The `routes` workload, in which consumers query coordinators, DNS, agents and proxies for the
+//! current primary.
 
 use std::net::SocketAddr;
 use std::time::Duration;

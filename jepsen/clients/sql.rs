@@ -1,11 +1,11 @@
-//! Runs transactions in PostgreSQL, and records each outcome as exactly as a client can know it.
+//! Runs PostgreSQL transactions as two messages (the statements, then COMMIT), and records each
+//! outcome as precisely as a client can know it. Any error before COMMIT is sent means `fail`, but
+//! afterwards only a rollback by the server does, and a commit with a warning is `info` because no
+//! standby confirmed it.
 //!
-//! A transaction is two messages: its statements, then COMMIT. Any error before COMMIT is sent means `fail`.
-//! After that only a rollback by the server does. A commit with a warning was not confirmed by a
-//! standby, so it is `info`.
-//!
-//! The level is REPEATABLE READ. At SERIALIZABLE an anomaly of PostgreSQL itself could be blamed on Regent.
-//! No transaction runs on a standby, because standbys show commits in another order than their primary.
+//! Transactions use REPEATABLE READ, because at SERIALIZABLE an anomaly of PostgreSQL itself could
+//! be blamed on Regent, and they never run on standbys, which show commits in a different order
+//! than their primary.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! Runs the transactions of `append` in Valkey, each as one script.
-//!
-//! Valkey's data has no epoch, but each promotion renews its replication id. When clients first see an id,
-//! they ask that server's agent for the last epoch that it has led. The id then keeps this epoch.
+//! Runs each transaction of the `append` workload in Valkey as one script. Valkey's data has no
+//! epoch, but each promotion creates a new replication id. When clients first see an id, they
+//! permanently map it to the last epoch in which that server was primary, as reported by its agent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Certificates that are refused, and a change of the authority. The evidence is a refusal.
+//! Faults that install an invalid certificate or rotate the certificate authority. A rejected
+//! certificate is the evidence that the fault took effect.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Wrong clocks, in a test build. The evidence is that a process of the machine has the clock's file open.
+//! Faults that skew a machine's clock, which requires a test build. A fault took effect if a
+//! process on that machine has the fake clock's file open.
 
 use std::fs;
 

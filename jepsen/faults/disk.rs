@@ -1,4 +1,5 @@
-//! Faults of disks, under whole nodes and instances. The evidence is a counter of the disk.
+//! Disk faults for running coordinators and instances. The disk's counters show whether a fault
+//! took effect.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A resolver that is silent, fails, or gives an old address. The evidence is the queries that it got.
+//! Faults in which the DNS resolver does not respond, fails, or returns an outdated address. The
+//! queries that it received show whether a fault took effect.
 
 use regent_lab::process::ProcessSignal as Signal;
 

@@ -1,4 +1,5 @@
-//! The leader moves, a node returns under a new id, and all nodes return from a backup.
+//! Faults that transfer the Raft leadership, replace a coordinator under a new id, or restore all
+//! coordinators from a backup.
 
 use std::fs;
 use std::time::Duration;

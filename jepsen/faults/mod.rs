@@ -1,7 +1,7 @@
-//! The faults, one file for each family.
-//!
-//! A fault is a function that does something, waits, and undoes it. It returns the evidence of its hit,
-//! or why it has missed. A fault without evidence counts for no floor.
+//! The faults that the suite injects, with one file per family. Each fault is a function that
+//! disrupts something, waits, undoes the disruption, and returns evidence that it took effect or
+//! the reason that it did not. A fault without evidence does not count toward a run's required
+//! minimums.
 
 mod certificate;
 mod clock;

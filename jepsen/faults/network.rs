@@ -1,4 +1,5 @@
-//! Cuts, loss and delay, on the lab's switch. The evidence is a counter of nft, or a round trip.
+//! Network partitions, packet loss and delay, injected at the test cluster's virtual switch. An nft
+//! counter or a measured round trip shows whether a fault took effect.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! What operators and clients do, also at the worst moment. The evidence is the answer that they get.
+//! Actions of operators and clients, injected as faults so that they also occur at the worst
+//! moment. The response to an action shows whether it took effect.
 
 use std::ffi::OsString;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! No descriptors, no memory, no processor time.
+//! Faults that starve processes of file descriptors, memory or CPU time.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Kill, stop and freeze. The evidence is a process that is gone, or in state T.
+//! Faults that kill, terminate or freeze processes. A fault took effect if the process is gone or
+//! in state T (stopped).
 
 use std::time::Duration;
 

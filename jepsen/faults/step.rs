@@ -1,4 +1,5 @@
-//! A fault at a step of an agent or of the leader, in a test build. The evidence is a process in state T.
+//! Injects a fault at a specific protocol step of an agent or the Raft leader, which requires a
+//! test build. The step was reached if the process is in state T (stopped).
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! One fault in progress, and a round of them.
+//! Holds the context of one fault in progress, and runs all the faults of a round.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};

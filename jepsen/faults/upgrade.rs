@@ -1,4 +1,5 @@
-//! Machines change between the previous release and this one. The evidence is the program of the new process.
+//! Faults that switch machines between the previous Regent release and the current one. The
+//! executable of the new process shows whether the switch took effect.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The application of a life: a steady writer for each partition, and a chore beside it.
+//! The simulated application of a lifecycle test. It has one continuous writer per partition, and
+//! can run a background job alongside them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

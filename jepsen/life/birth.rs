@@ -1,4 +1,5 @@
-//! Making the service of a shape, up to its first backup and its first rows.
+//! Creates the service for a lifecycle test in the chosen configuration, up to its first backup and
+//! its first rows.
 
 use std::fs;
 use std::os::unix::fs::symlink;

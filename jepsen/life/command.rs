@@ -1,5 +1,5 @@
-//! Running commands as an operator does, and waiting. Two rules are judged here: a refusal changes nothing,
-//! and no operation stands still without naming its cause.
+//! Runs commands as an operator would, and waits for their results. It also checks that a refused
+//! command changes nothing, and that no operation stalls without reporting why.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,4 +1,5 @@
-//! The conditions that last over several steps: how each one begins and ends, and the words that name it.
+//! The conditions that persist over several steps of a lifecycle test. This module starts and ends
+//! each condition, and lists the phrases with which Regent's output may report it.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Drawing a life. Of several random candidates for each step, the one with the most untried pairs is taken.
+//! Generates a random lifecycle test. For each step, it draws several candidates and picks the one
+//! that covers the most untested pairwise combinations.
 
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

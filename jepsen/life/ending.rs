@@ -1,5 +1,5 @@
-//! The three questions at the end of a life: does it heal, does a failover work, and does its archive
-//! restore?
+//! The three final checks of a lifecycle test: the service becomes healthy again, a failover works,
+//! and its archive can be restored.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! The beginning of a service that follows two servers without Regent, and takes over (docs/follow.md).
+//! Sets up a service that first replicates from two external servers that Regent does not manage,
+//! and then takes over from them (docs/follow.md).
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Compares what Regent predicts before a step with the pause that the application then sees.
+//! Compares Regent's forecast before a step with the write pause that the application then
+//! observes.
 
 use regent_report::life::{Condition, Pause};
 use serde_json::Value;

@@ -1,4 +1,5 @@
-//! What an administrator does on a host: its files, its disk, its power, and a PostgreSQL without Regent.
+//! Simulates an administrator's work on a host: editing files, managing the disk, switching the
+//! power, and running PostgreSQL without Regent.
 
 use std::fs::{self, Permissions};
 use std::io::Write as _;

@@ -1,4 +1,5 @@
-//! The checks after each step. `regent_checkers::ledger` decides, and this file fetches the facts for it.
+//! Runs the checks after each step of a lifecycle test. This module collects the observations, and
+//! `regent_checkers::ledger` evaluates them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! One run of a life: make the lab, take the steps, ask the last questions, and write the record.
+//! Runs one lifecycle test. It creates the test cluster, executes the steps, runs the final checks
+//! and writes the result record.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

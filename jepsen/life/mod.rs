@@ -1,9 +1,11 @@
-//! `jepsen/run life`: one service, and operations in any order, through the real commands. `README.md` in
-//! this folder has the rules.
+//! Lifecycle tests (`jepsen/run life`) apply operations in any order to one service through the
+//! real commands. `README.md` in this folder describes the rules.
 //!
-//! - `draw`: a life from a seed. `shrink`: a shorter one that still fails. `live`: one run. `rounds`: many.
-//! - `birth`, `following`, `steps`, `conditions`, `ending`: what is done. `application`: the clients.
-//! - `world`, `command`, `hosts`: what steps work with. `judge`: the checks after each step.
+//! - `draw` generates a test from a seed, and `shrink` finds a shorter one that still fails.
+//! - `live` runs one test, and `rounds` runs many.
+//! - `birth`, `following`, `steps`, `conditions` and `ending` perform the actions, and
+//!   `application` runs the clients.
+//! - `world`, `command` and `hosts` support the steps, and `judge` runs the checks after each step.
 
 mod application;
 mod birth;

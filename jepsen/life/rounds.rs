@@ -1,4 +1,5 @@
-//! The options of `jepsen/run life`: one drawn life, a replay, a shrink, or a round of many lives.
+//! Implements the modes of `jepsen/run life`: run one random lifecycle test, replay one, shrink a
+//! failed one, or run a batch of many.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

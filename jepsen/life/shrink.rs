@@ -1,4 +1,5 @@
-//! Making a failed life smaller: fewer steps, then fewer conditions, then a plainer shape.
+//! Minimizes a failed lifecycle test. It first removes steps, then removes conditions, and then
+//! simplifies the service's configuration.
 
 use regent_report::life::{Life, Origin, Shape, Step};
 

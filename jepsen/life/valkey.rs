@@ -1,4 +1,5 @@
-//! The writer of a life with Valkey, and the judges' questions to its servers.
+//! Valkey support for lifecycle tests: the application's writer, and the queries that the checks
+//! send to the servers.
 
 use std::sync::Arc;
 use std::time::Duration;

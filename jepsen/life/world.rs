@@ -1,5 +1,6 @@
-//! What a step works with: the lab, the application, and what the life has done so far. The methods here
-//! only look. They ask PostgreSQL itself wherever that is possible.
+//! The context available to each step of a lifecycle test: the test cluster, the application, and
+//! what the test has done so far. The methods here only inspect the cluster, and query PostgreSQL
+//! directly wherever possible.
 
 use std::collections::BTreeSet;
 use std::fs::File;

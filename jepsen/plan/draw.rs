@@ -1,7 +1,6 @@
-//! A plan from a seed.
-//!
-//! A round has one fault that takes the role from the primary, and up to two more beside it. The families of
-//! those take turns, so that a short run has many of them.
+//! Generates a random test plan from a seed. Each round has one fault that makes the primary lose
+//! its role, and up to two additional faults. The additional faults rotate through the fault
+//! families, so that even a short run covers many families.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom as _;

@@ -1,4 +1,4 @@
-//! The words of a plan: faults, their targets and their families.
+//! The types with which a test plan describes faults, their targets and their families.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! A plan: the lab of a run, and its rounds of faults. It is `plan.json`.
-//!
-//! Each round begins in a healthy cluster. So a plan names its targets by their roles in that moment, and its
-//! times from that moment. Real processes are not deterministic, and two runs of one plan differ.
+//! Defines a test plan (`plan.json`), which describes the test cluster of a run and its rounds of
+//! faults. Each round begins with a healthy cluster, so a plan identifies targets by their roles at
+//! that moment and measures times from that moment. Two runs of the same plan differ, because real
+//! processes are not deterministic.
 
 mod draw;
 mod fault;

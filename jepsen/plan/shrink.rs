@@ -1,4 +1,5 @@
-//! Making a failing plan smaller: first fewer rounds, then fewer faults, then shorter ones.
+//! Minimizes a failing test plan. It first removes rounds, then removes faults, and then shortens
+//! the remaining faults.
 
 use super::Plan;
 

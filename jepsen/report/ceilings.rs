@@ -1,7 +1,7 @@
-//! The ceilings of a run: the most that a plan's faults may cost. Exceeding one is a violation.
-//!
-//! The checkers accept any number of safe failovers. A plan whose faults break nothing uses ceilings to show
-//! that Regent does not cause an outage itself.
+//! Checks a run's ceilings, which are upper limits on the disruption that a plan's faults may
+//! cause, and reports exceeding one as a violation. The checkers accept any number of safe
+//! failovers, so a plan with harmless faults uses ceilings to show that Regent does not cause an
+//! outage itself.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,5 @@
-//! The published results. Their tables are generated from the files in `jepsen/results`, and contain
-//! no figure from anywhere else.
-//!
-//! Each table is between a line `<!-- results: NAME -->` and a line `<!-- end -->`.
+//! Generates the published result tables, using only figures from the files in `jepsen/results`.
+//! Each table is placed between a line `<!-- results: NAME -->` and a line `<!-- end -->`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The floors of a run. A suite that does nothing finds nothing, so a run below a floor is void.
+//! Checks a run's floors, which are the minimum amounts of activity that it must reach. A run below
+//! any floor is void, because a test that does nothing cannot find a bug.
 
 use std::collections::BTreeMap;
 

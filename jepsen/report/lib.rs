@@ -1,10 +1,12 @@
-//! regent-report: the files of a run, the verdict that follows from them, and pages for people.
+//! regent-report defines the files of a test run, derives the verdict from them, and renders
+//! reports. Files are its only input, so a run can be evaluated again on another machine.
 //!
-//! It reads files and nothing else, so a run can be judged again on another machine.
-//!
-//! - [`records`]: what a run writes beside its histories. [`verdict`]: checkers and floors.
-//! - [`page`]: `report.html`. [`series`] and [`results`]: published runs. `store`: their files.
-//! - [`releases`]: the names of their sources. [`evidence`]: their tables in the manual.
+//! - [`records`] defines what a run writes besides its histories, and [`verdict`] applies the
+//!   checkers and required minimums.
+//! - [`page`] renders `report.html`.
+//! - [`series`] and [`results`] describe published runs, and `store` manages their files.
+//! - [`releases`] labels the tested source versions, and [`evidence`] generates the result tables
+//!   in the manual.
 
 mod ceilings;
 pub mod evidence;

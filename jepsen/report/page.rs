@@ -1,4 +1,5 @@
-//! `report.html`: one file with the verdict, the timeline, and the proof of each violation.
+//! Renders `report.html`, a single file with the verdict, the timeline and the evidence for each
+//! violation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

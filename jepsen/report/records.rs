@@ -1,4 +1,5 @@
-//! What a run writes beside its histories. All times are nanoseconds since the run began.
+//! The records that a test run writes in addition to its operation histories. All times are
+//! nanoseconds since the start of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,6 +1,5 @@
-//! The releases, and the name of tested sources among them.
-//!
-//! A run is of a release only if it has that release's code. Similar sources must never get its name.
+//! Lists Regent's releases, and labels the tested source code relative to them. A run is attributed
+//! to a release only if it tested exactly that release's code, never merely similar code.
 
 use std::path::Path;
 

@@ -1,7 +1,6 @@
-//! All published results, and which failures among them are open.
-//!
-//! Only a fix or an explained cause closes a failure. A later pass must never close one: real processes are
-//! not deterministic, and a faster build or a quieter machine may not even reach the path that failed.
+//! Loads all published results, and determines which failures are still open. Only a fix or an
+//! explained cause closes a failure. A later pass never does, because real processes are not
+//! deterministic, and a faster build or a less loaded machine may not reach the failing code path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

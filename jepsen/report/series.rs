@@ -1,7 +1,6 @@
-//! Series of published runs, such as the episodes of a soak.
-//!
-//! Each line in the file of a series is a [`Series`] of one run, so that every run keeps the command and the
-//! floors that it was started with.
+//! Represents a series of published runs, such as the episodes of a soak test. Each line in its
+//! file is a [`Series`] with a single run, so that every run retains the command and the required
+//! minimums that it was started with.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,9 +1,7 @@
-//! The files in `jepsen/results`. Each series has one file, `NAME.jsonl`, with one line for each run.
-//!
-//! Adding a run must never lose another one, even if two suites run at once or one of them is killed.
-//!
-//! Earlier suites wrote one file for each run into the folder `NAME`, and before that a whole series into
-//! `NAME.json`. Both layouts are still read, but never written.
+//! Reads and writes `jepsen/results`, where each series has one file `NAME.jsonl` with one line per
+//! run. Adding a run must never lose another, even if two suites run concurrently or one is killed.
+//! Two older layouts are still read but never written: one file per run in a folder `NAME`, and
+//! before that a whole series in `NAME.json`.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
-//! The tables of the published pages, as Markdown. Each figure stands beside the name of its sources, and no
-//! sum may mix a release with other sources.
+//! Renders the published result tables as Markdown. Each figure is labelled with the source version
+//! that was tested, and no total may mix a release with other versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

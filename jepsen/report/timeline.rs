@@ -1,6 +1,6 @@
-//! The picture of a run: faults, leader, instances, writes and routes on one time axis, as SVG.
-//!
-//! It needs no style sheet. Text has the page's colour and greys are translucent, so it suits dark pages.
+//! Renders a run as an SVG timeline of faults, the Raft leader, instances, writes and routes. The
+//! image needs no style sheet. It also works on dark backgrounds, because text inherits the page's
+//! colour and greys are translucent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! The verdict of a run, from its files alone.
+//! Computes the verdict of a test run from its files alone.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};

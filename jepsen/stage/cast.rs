@@ -1,4 +1,5 @@
-//! The machines that the roles of a plan mean.
+//! Resolves the target roles in a test plan, such as the primary or the Raft leader, to actual
+//! machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Ending a stage. No process, namespace or mount stays, and the logs go to the directory of the run.
+//! Tears down the test environment, leaving no process, namespace or mount behind. The logs are
+//! saved in the run's directory.
 
 use std::collections::BTreeMap;
 use std::fs;

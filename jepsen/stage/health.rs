@@ -1,7 +1,7 @@
-//! Liveness: after the faults of a round are over, the cluster must become healthy in time.
-//!
-//! Meanwhile the suite does what a site's units and operators would do, and no more. It starts processes that
-//! have ended, and grants an approval that stays open. It also upgrades an old agent that has dropped slots.
+//! Checks liveness: the cluster must become healthy in time after the faults of a round have ended.
+//! Meanwhile, the suite does only what a service manager and operators would do. It restarts
+//! processes that have exited, grants approval requests that stay open, and upgrades an old agent
+//! that has dropped slots.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,6 @@
-//! The clients of a run: how many of each workload, on which ways, at which pace.
-//!
-//! The clients offer little more than the floors of their rates. On two slow cores, what one workload does
-//! beyond its floor is missing in another one.
+//! Configures the clients of a run: their number per workload, their connection paths and their
+//! request rates. Clients run only slightly above their required minimum rates, because on two slow
+//! cores any extra load from one workload starves another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

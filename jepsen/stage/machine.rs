@@ -1,7 +1,7 @@
-//! What makes a machine of the lab a machine of its own: a boot id, clocks, a resolver and a binary.
-//!
-//! With one clock for all, code that compares the clocks of two hosts would look right. So each machine has a
-//! time namespace. Its clocks are hours or days ahead, by another span at each boot.
+//! Gives each simulated machine its own boot id, clocks, DNS resolver and Regent binary. With a
+//! shared clock, code that wrongly compares the clocks of two hosts would appear to work. Each
+//! machine therefore has a time namespace whose clocks are hours or days ahead, by a different
+//! offset at each boot.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

@@ -1,6 +1,6 @@
-//! The stage of a run: a lab of `regent_lab`, with the machines, disks and programs that faults need.
-//!
-//! Faults run on threads of their own and block. Clients run on the runtime, which no fault may block.
+//! The test environment of a run: a `regent_lab` cluster with the machines, disks and programs that
+//! faults need. Faults block, so each runs on its own thread. Clients run on the async runtime,
+//! which a fault must never block.
 
 pub mod cast;
 mod end;

@@ -1,4 +1,5 @@
-//! What the product shows during a run: leaders and roles for the report, and decisions with their bounds.
+//! Records what Regent reports during a run: the Raft leaders and instance roles for the report,
+//! and the promotion decisions with their loss bounds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

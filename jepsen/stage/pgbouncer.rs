@@ -1,4 +1,5 @@
-//! PgBouncer in front of the databases, as `regent routes export` prints it, with `regent pgbouncer-sync`.
+//! Runs PgBouncer in front of the databases, with the configuration printed by
+//! `regent routes export` and with `regent pgbouncer-sync`.
 
 use std::ffi::OsString;
 use std::fs;

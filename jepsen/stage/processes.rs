@@ -1,4 +1,4 @@
-//! Finding, starting and ending the processes of a machine.
+//! Finds, starts and stops the processes of a simulated machine.
 
 use std::ffi::OsString;
 use std::fs;

@@ -1,4 +1,5 @@
-//! How busy the machine's processors were. A late recovery names this, because all of the lab shares them.
+//! Measures the host's CPU utilization. The report of a late recovery includes it, because all
+//! simulated machines share the same CPUs.
 
 /// The columns of `/proc/stat` that do not overlap.
 const COLUMNS: usize = 8;

@@ -1,5 +1,5 @@
-//! The resolver of the lab's machines. It knows the nodes as `<machine>.lab.test`, and can fail for one
-//! machine.
+//! The DNS resolver of the simulated machines. It resolves coordinators as `<machine>.lab.test`,
+//! and can be made to fail for a single machine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

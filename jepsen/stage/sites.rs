@@ -1,5 +1,5 @@
-//! The layout `sites`: the lab's two services become an active-active pair, with one partition at home
-//! in each.
+//! Sets up the `sites` layout, in which the test cluster's two services form an active-active pair.
+//! Each service is the home of one partition.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Making the stage of a plan.
+//! Creates and starts the test environment that a plan describes.
 
 use std::fs::{self, Permissions};
 use std::io::Write as _;

@@ -1,4 +1,4 @@
-//! The verbs that need no lab.
+//! Tests the suite's subcommands that need no test cluster.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,5 +1,6 @@
-//! The archive of a service: the primary's agent keeps it whole and says what it can restore. A standby's
-//! agent reports when it reads it.
+//! Looks after a service's WAL archive. The primary's agent monitors archiving, reports what can be
+//! restored, and takes a backup when the archive has a gap. A standby's agent reports when its
+//! server reads WAL from the archive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,24 +17,26 @@ use crate::report::TaskReport;
 use crate::step_error::failed;
 use crate::ticker::Ticker;
 
-/// Between two looks at the archiver.
+/// The interval for checking PostgreSQL's archiver and for retrying after failures.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// A new primary first serves the clients that come back.
+/// The delay after a role change, so that a new primary first serves the reconnecting clients.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
-/// Between two lists of the archive. A list that is slow is asked for more seldom.
+/// The interval between scans of the archive. A slow archive is scanned less often.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// Between two looks for a backup that `regent agent backup` has taken.
+/// The interval for checking whether `regent agent backup` has taken a new backup.
 const NEW_BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Between two backups that a gap starts, and the longest pause after one that has failed.
+/// The interval between backups that a gap in the archive triggers, and the longest backoff after a
+/// failed backup.
 const BACKUP_RETRY_INTERVAL: Duration = Duration::from_secs(600);
-/// The last WAL of replaced data is reported as missing after this long, also if the backup program hangs.
+/// After this long, the last WAL of the data that a restore replaced is reported as not archived,
+/// even if the backup program still hangs.
 const REPLACED_WAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a switchover waits to learn whether the archive has the next timeline, and then for a survey.
+/// How long a switchover waits to learn whether the archive contains the next timeline.
 const TIMELINE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Reports when archiving fails on a primary, whoever has set it up. With a backup program, it first prepares
-/// the archive each time that this instance becomes primary.
+/// Reports archiving failures on a primary, regardless of who configured archiving. With a backup
+/// program, it also prepares the archive each time this instance becomes primary.
 pub(crate) async fn maintain_archive(
     engine: Arc<dyn Archiver>,
     server: Arc<dyn ServerProcess>,
@@ -55,7 +58,8 @@ pub(crate) async fn maintain_archive(
                     }
                     watch_archive(&*engine, has_program, &ticker, &reports, tell).await;
                 }
-                // The primary may have changed since the restore, and only this host has that WAL.
+                // The primary may have changed since the restore, and only this host has the
+                // replaced data's last WAL.
                 Some(_) if has_program => archive_replaced_wal(&*engine, tell).await,
                 _ => {}
             }
@@ -75,7 +79,8 @@ pub(crate) async fn maintain_archive(
     }
 }
 
-/// Returns when the archive is prepared, and PostgreSQL has had the time to try it.
+/// Prepares the archive, retrying until that succeeds, and gives PostgreSQL time to retry
+/// archiving.
 async fn prepare(engine: &dyn Archiver, server: &dyn ServerProcess, tell: impl Fn(Option<String>)) {
     loop {
         match engine.prepare_archive().await {
@@ -95,7 +100,7 @@ async fn prepare(engine: &dyn Archiver, server: &dyn ServerProcess, tell: impl F
     }
 }
 
-/// The work of a primary. It never returns.
+/// Monitors the archiver and the archive while this instance is primary. Never returns.
 async fn watch_archive(
     engine: &dyn Archiver,
     has_program: bool,
@@ -125,8 +130,9 @@ async fn watch_archive(
     tokio::join!(archiver, archive);
 }
 
-/// Tries until the archive has the last WAL of the data that a restore has replaced. Without that WAL,
-/// a later restore could follow the history of the staged copy (R7).
+/// Retries until the archive has the last WAL of the data that a restore replaced. Without that
+/// WAL, a later restore could follow the history of the staged copy, violating the exact recovery
+/// target rule (R7).
 async fn archive_replaced_wal(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
     let lacks = |why: &str| {
         tell(Some(format!("cannot archive the last WAL written before the restore: {why}")));
@@ -152,7 +158,8 @@ async fn archive_replaced_wal(engine: &dyn Archiver, tell: impl Fn(Option<String
     tell(None);
 }
 
-/// Reports the conditions of a survey. `failure` is that of the agent's last backup.
+/// Reports the conditions found by a scan of the archive. `failure` is the error of the agent's
+/// last backup, if it failed.
 fn report_findings(
     reports: &mpsc::UnboundedSender<TaskReport>,
     found: &ArchiveScan,
@@ -177,8 +184,8 @@ fn report_findings(
     }
 }
 
-/// Reports what the archive can restore, and its conditions. `unlisted` gets the reason why it cannot be
-/// listed.
+/// Periodically scans the archive, and reports its problems and what can be restored. If the
+/// archive cannot be listed, the error is stored in `unlisted`.
 async fn scan_archive_loop(
     engine: &dyn Archiver,
     ticker: &Ticker,
@@ -190,7 +197,8 @@ async fn scan_archive_loop(
     loop {
         let (backup, begun) = (engine.last_backup().await, Instant::now());
         let found = engine.scan_archive().await.map_err(|error| failed("")(error).reason);
-        // Until the data has recorded its archive, another host could begin one.
+        // Keep scanning often until the data directory has recorded its archive, because until then
+        // another host could start one.
         let is_settled = found
             .as_ref()
             .is_ok_and(|it| it.is_recorded && !needs_backup(it) && it.unreadable.is_none());
@@ -208,8 +216,9 @@ async fn scan_archive_loop(
     }
 }
 
-/// Before a switchover: reports a timeline that has appeared since the last survey, so that the grant skips
-/// its number (D9). An archive that is slow or down must not prevent the switchover.
+/// Before a switchover, reports any timeline that has appeared in the archive since the last scan,
+/// so that the promotion skips its number (unique timeline rule, D9). A slow or unavailable archive
+/// must not prevent the switchover.
 pub(crate) async fn report_new_timelines(
     engine: &dyn Archiver,
     reports: &mpsc::UnboundedSender<TaskReport>,
@@ -228,7 +237,8 @@ pub(crate) async fn report_new_timelines(
     let _ = reports.send(TaskReport::Restorable(Some(found.restorable)));
 }
 
-/// Takes a backup while the archive does not lead to the present data. `failure` gets the last error.
+/// Takes a backup whenever the current data cannot be restored from the archive. The last error is
+/// stored in `failure`.
 async fn close_gaps(
     engine: &dyn Archiver,
     mut has_gap: watch::Receiver<bool>,
@@ -256,7 +266,8 @@ async fn close_gaps(
     }
 }
 
-/// Reports a standby that reads the archive, and ends that when the standby streams.
+/// Reports a condition while this standby reads WAL from the archive, and clears it once the
+/// standby streams.
 pub(crate) async fn watch_restores(
     engine: Arc<dyn Archiver>,
     ticker: Ticker,

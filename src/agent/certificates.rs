@@ -1,5 +1,5 @@
-//! The certificates of this host: the agent's own, and the one that PostgreSQL serves. Operators hear of
-//! their end a month before it, and PostgreSQL gets a renewed one.
+//! Monitors this host's TLS certificates: the agent's own and the one that PostgreSQL serves. It
+//! warns a month before a certificate expires, and makes PostgreSQL load a renewed one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use crate::report::TaskReport;
 use crate::status::StatusPage;
 use crate::ticker::Ticker;
 
-/// A look costs one small question and some small files.
+/// The interval between checks. A check costs one small query and reading a few small files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reports until the agent ends. `configured` is the certificate that PostgreSQL will serve when it starts.
+/// Checks and reports the TLS certificates until the agent exits. `configured` is the certificate
+/// that PostgreSQL will serve when it starts.
 pub async fn watch(
     tls: Arc<Tls>,
     server: Option<(Arc<dyn ServerSettings>, FencerHandle)>,

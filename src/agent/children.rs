@@ -1,4 +1,5 @@
-//! The processes that a server has, as `/proc` shows them: some are in none of its own lists yet.
+//! Lists the postmaster's child processes from `/proc`, which includes processes that PostgreSQL's
+//! own views do not show yet.
 
 use std::io;
 
@@ -7,21 +8,22 @@ use tokio::net::unix::pipe::Receiver;
 
 use crate::pod_fencer::PidNamespace;
 
-/// Tries of the short way.
+/// Number of attempts to read the kernel's list of children before scanning all processes instead.
 const MAX_LIST_ATTEMPTS: usize = 5;
 
-/// Those whose parent is `postmaster`, a pid in [`procfs`]; each with the pid that the server itself
-/// knows it by. None is missing that was there before this was called.
+/// Returns the children of `postmaster` (a pid in [`procfs`]), each with its pid in the server's
+/// own PID namespace. No live child that existed before the call is missed.
 pub fn list_children(postmaster: i32) -> io::Result<Vec<PostmasterChild>> {
     let pids = match (0..MAX_LIST_ATTEMPTS).find_map(|_| read_stable_list(postmaster)) {
         Some(pids) => pids,
         None => all_pids()?,
     };
-    // A process that has ended by now does nothing any more.
+    // Processes that have exited by now can safely be skipped.
     Ok(pids.into_iter().filter_map(|pid| read_child(postmaster, pid)).collect())
 }
 
-/// A handle that becomes readable when the process ends that the server knows as `inside`.
+/// Returns a handle that becomes readable when a child of the postmaster exits. `inside` is the
+/// child's pid in the server's PID namespace.
 pub async fn watch_exit(namespace: PidNamespace, postmaster: i32, inside: i32) -> Option<Receiver> {
     let find = move || {
         let pid = read_stable_list(postmaster)?
@@ -30,20 +32,22 @@ pub async fn watch_exit(namespace: PidNamespace, postmaster: i32, inside: i32) -
         namespace.pidfd(pid).ok()
     };
     let pidfd = regent_tasks::spawn_blocking(find).await.ok()??;
-    // It is never read. The end of a pipe is the one safe type with which tokio waits for any descriptor.
+    // The handle is never read. A pipe receiver is the only safe type with which tokio can wait on
+    // an arbitrary descriptor.
     Receiver::from_owned_fd_unchecked(pidfd).ok()
 }
 
-/// The pids in [`procfs`], without a look at each process. The list may lack one if another has just ended.
+/// Returns the [`procfs`] pids of the postmaster's children without inspecting each one. The list
+/// may miss a child if another one has just exited.
 pub fn pids(postmaster: i32) -> Vec<i32> {
     let list =
         std::fs::read_to_string(procfs::path(postmaster, &format!("task/{postmaster}/children")));
     list.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// The kernel's own list, read twice. If a process ends while the kernel makes the list, the list
-/// may lack another process. The process that ended was in the list already, so the second list
-/// differs. Two equal lists therefore lack no process.
+/// Reads the kernel's list of children twice, and returns it only if both readings are equal. The
+/// kernel can skip a process when another one exits during the read, but then the second reading
+/// differs, so equal readings are complete.
 fn read_stable_list(postmaster: i32) -> Option<Vec<i32>> {
     let list = || {
         let threads = std::fs::read_dir(procfs::path(postmaster, "task")).ok()?;
@@ -71,7 +75,7 @@ fn read_child(postmaster: i32, pid: i32) -> Option<PostmasterChild> {
     if parent != Some(postmaster) || is_dead {
         return None;
     }
-    // The last of these is the one of its own namespace.
+    // The last pid in `NSpid` is the one in the process's own namespace.
     let inside = field("NSpid:").and_then(|pids| pids.split_whitespace().last()?.parse().ok());
     let words = std::fs::read(procfs::path(pid, "cmdline")).unwrap_or_default();
     let title = String::from_utf8_lossy(&words).replace('\0', " ").trim_end().to_owned();

@@ -1,16 +1,18 @@
-//! The progress of a clone in words. A clone that receives nothing has no time left to estimate.
+//! Formats the progress of a running clone for operators, with the transfer rate and the remaining
+//! time. A clone that receives no data is shown as stalled, without an estimate.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use regent_engine::CopiedBytes;
 
-/// After this long without data, the text says so.
+/// After this long without data, the clone is shown as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// The rate is that of this time. A clone that continues compares its first files much faster.
+/// The period over which the transfer rate is averaged. It is short because a resumed clone passes
+/// over its first files much faster.
 const RATE_WINDOW: Duration = Duration::from_secs(30);
 
-/// The recent progress from one source.
+/// The recent progress of a clone from one source.
 pub struct CloneProgressTracker {
     pub from: String,
     copied: CopiedBytes,

@@ -1,4 +1,5 @@
-//! The step that clones this instance. It tries the sources in the order in which they spare the primary.
+//! The agent step that clones this instance. It tries other sources first, to spare the primary the
+//! load.
 
 use std::time::{Duration, Instant};
 
@@ -17,12 +18,12 @@ use crate::report::TaskReport;
 use crate::step_error::{StepError, failed};
 use crate::steps::{QUICK_STEP_TIMEOUT, StepExecutor};
 
-/// The first attempt of a clone waits so long for a primary that is starting.
+/// How long the first attempt of a clone waits for a primary that is still starting.
 const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 impl StepExecutor {
-    /// A standby that the service names as the source of clones, while it answers.
+    /// Returns the first standby that is declared as a clone source and is reachable.
     async fn declared_source(&self) -> Option<(&InstanceName, SourceServer)> {
         for name in &self.clone_sources {
             let Ok(source) = self.source(name) else { continue };
@@ -35,7 +36,8 @@ impl StepExecutor {
         None
     }
 
-    /// The sources before the primary. Each third failure passes over a standby, which may be damaged.
+    /// Returns the sources to try before the primary: the archive, and then nearby standbys. After
+    /// every third failure one more standby is skipped, because it may be damaged.
     fn sources_before_primary(&self) -> Vec<(&str, CloneSource)> {
         let Some(near) = &self.near_sources else { return Vec::new() };
         let standbys = near.iter().skip(self.input.failure_count as usize / 3 % (near.len() + 1));
@@ -82,8 +84,9 @@ impl StepExecutor {
         Ok(None)
     }
 
-    /// Waits until an unusable data directory changes, and returns whether it was unusable. The agent
-    /// looks at the directory before its next step, so a cluster whose mode was corrected needs no clone.
+    /// If the data directory is unusable, waits until it changes and returns true. The agent
+    /// inspects the directory again before its next step, so a directory whose permissions were
+    /// fixed needs no clone.
     async fn wait_for_operator(&self) -> bool {
         let Ok(found @ DataDirInspection::Unsafe { .. }) = self.engine.check().await else {
             return false;
@@ -94,8 +97,9 @@ impl StepExecutor {
         true
     }
 
-    /// The primary of a new service is still starting when its standbys are told to clone it. That is no
-    /// failure. A lasting cause is left for the clone to report.
+    /// Waits briefly for the primary to respond. In a new service it is still starting when its
+    /// standbys begin to clone, which should not count as a failure. The clone itself reports any
+    /// lasting problem.
     async fn wait_for_start(&self, primary: &SourceServer) {
         let answers = async {
             while self.engine.source_line(primary, QUICK_STEP_TIMEOUT).await.is_err() {

@@ -1,4 +1,5 @@
-//! `agent.toml`: which instance this is, which nodes the agent asks, and where its database lies.
+//! Reads and validates `agent.toml`, which identifies the instance, the coordinators to connect to,
+//! and the location of the database.
 
 pub(crate) mod other;
 mod variables;
@@ -17,38 +18,39 @@ use self::other::{DriverConfig, ONE_ENGINE_HINT, ProgramConfig};
 use self::variables::deserialize_variables;
 use crate::pod_fencer::FencerMode;
 
-/// The whole file. `P` is its table `postgres`.
+/// The contents of `agent.toml`. `P` is the type of its `postgres` table.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentConfig<P = PostgresConfig> {
-    /// The service.
     pub service: ServiceName,
-    /// The instance of it; both as in the certificate `agent/<service>/<instance>`.
+    /// The instance's name. It and the service's name must match the TLS certificate
+    /// `agent/<service>/<instance>`.
     pub instance: InstanceName,
     /// `host:port` of the coordinators.
     pub nodes: Vec<String>,
-    /// What the agent and its fencer must remember; on a disk that keeps what it is told.
+    /// The directory for the durable state of the agent and its fencer. Its disk must honor fsync.
     pub state_dir: PathBuf,
     /// An id of the instance's volumes that a copy of them does not share.
     #[serde(default)]
     pub volume_id: Option<String>,
-    /// How often it reports without news, in milliseconds.
+    /// How often the agent reports when nothing has changed, in milliseconds.
     #[serde(default = "report_interval_ms")]
     pub report_interval_ms: u64,
-    /// How long ending PostgreSQL takes at most, in milliseconds (C6).
+    /// The time reserved for killing PostgreSQL, in milliseconds. It is part of the lease timing
+    /// budget (C6).
     #[serde(default = "fence_budget_ms")]
     pub fence_budget_ms: u64,
-    /// How it gets its fencer.
+    /// How the agent obtains its fencer, the process that kills PostgreSQL when the lease expires.
     #[serde(default)]
     pub fencer: FencerMode,
-    /// What resets the machine when the fencer gets no time any more (A3).
+    /// A watchdog device that resets the machine if the fencer gets no CPU time (fencer liveness
+    /// assumption, A3).
     #[serde(default)]
     pub watchdog: Option<WatchdogConfig>,
-    /// The identity that the agent shows to the nodes.
+    /// The agent's TLS identity for connections to the coordinators.
     pub tls: AgentTlsConfig,
-    /// Where load balancers ask.
+    /// The HTTP endpoint for load balancers' health checks.
     pub http: HttpConfig,
-    /// Its database.
     pub postgres: P,
     /// A database behind a driver, instead of PostgreSQL.
     #[serde(default)]
@@ -56,10 +58,10 @@ pub struct AgentConfig<P = PostgresConfig> {
     /// A program without data, instead of a database.
     #[serde(default)]
     pub program: Option<ProgramConfig>,
-    /// The site's programs.
+    /// Programs that the agent runs on role changes.
     #[serde(default)]
     pub hooks: RoleHookConfig,
-    /// The site's backup program; with it the primary archives its WAL.
+    /// The backup program. If set, the primary archives its WAL with it.
     #[serde(default)]
     pub backup: Option<BackupConfig>,
 }
@@ -68,22 +70,23 @@ pub struct AgentConfig<P = PostgresConfig> {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupConfig {
-    /// The program's whole path, and its first arguments.
+    /// The program's absolute path and its leading arguments.
     pub program: Vec<String>,
     /// The primary's agent takes a backup when the newest one is older than this.
     #[serde(default)]
     pub every_ms: Option<u64>,
 }
 
-/// The program that hears whether this instance takes writes.
+/// A program that the agent notifies when this instance starts or stops accepting writes.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RoleHookConfig {
-    /// The program and its arguments; empty: none.
+    /// The program and its arguments. If empty, no hook runs.
     pub role: Vec<String>,
-    /// While the instance takes writes, the program runs at this interval too; 0: never.
+    /// While the instance accepts writes, the program also runs at this interval. 0 disables the
+    /// repetition.
     pub repeat_ms: u64,
-    /// After this time a call is ended, and has failed.
+    /// A call that takes longer than this is killed and counts as failed.
     pub timeout_ms: u64,
 }
 
@@ -109,7 +112,7 @@ impl RoleHookConfig {
     }
 }
 
-/// Certificate, key and authorities.
+/// The agent's TLS certificate, private key and trusted CAs.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentTlsConfig {
@@ -117,27 +120,26 @@ pub struct AgentTlsConfig {
     pub cert: PathBuf,
     /// Private key.
     pub key: PathBuf,
-    /// Authorities of the nodes.
+    /// The CA certificates with which the coordinators are verified.
     pub ca: PathBuf,
     /// Trust domain of the cluster.
     pub trust_domain: String,
 }
 
-/// A watchdog device that is this agent's alone.
+/// A watchdog device for the exclusive use of this agent.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WatchdogConfig {
-    /// Its file.
     pub device: PathBuf,
-    /// The timeout that the device has, in milliseconds: whole seconds.
+    /// The device's timeout in milliseconds, which must be a whole number of seconds.
     pub timeout_ms: u64,
 }
 
-/// The port for health checks.
+/// The agent's HTTP endpoint for health checks and metrics.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HttpConfig {
-    /// `host:port`.
+    /// The `host:port` to listen on.
     pub address: String,
     /// `host:port` as routers reach it, if that is not `address`.
     #[serde(default)]
@@ -145,10 +147,10 @@ pub struct HttpConfig {
     /// Tags of this instance, by which the health paths can filter.
     #[serde(default)]
     pub tags: std::collections::BTreeMap<String, String>,
-    /// `/metrics` has the metrics `patroni_*` too.
+    /// True if `/metrics` also exposes the `patroni_*` metrics.
     #[serde(default)]
     pub patroni_metrics: bool,
-    /// The port also speaks TLS.
+    /// If set, the port also accepts TLS connections.
     #[serde(default)]
     pub tls: Option<HttpTls>,
 }
@@ -164,7 +166,8 @@ pub struct HttpTls {
 }
 
 impl HttpConfig {
-    /// What routers are told: without a host where it listens on every address of the host.
+    /// Returns the health check address that is advertised to routers. The host is omitted if the
+    /// agent listens on all addresses.
     pub fn advertised_address(&self) -> String {
         let advertised = self.advertise.as_ref().unwrap_or(&self.address);
         match advertised.parse::<std::net::SocketAddr>() {
@@ -173,8 +176,8 @@ impl HttpConfig {
         }
     }
 
-    /// The same for a listener that got the port `bound`: port 0 in `address` leaves the choice to the
-    /// kernel.
+    /// Returns the advertised address for a listener that is bound to the port `bound`. This
+    /// matters when `address` has port 0, which lets the kernel choose.
     pub fn advertised_address_for_port(&self, bound: u16) -> String {
         match self.address.strip_suffix(":0").filter(|_| self.advertise.is_none()) {
             Some(host) => {
@@ -185,32 +188,31 @@ impl HttpConfig {
     }
 }
 
-/// A PostgreSQL data directory.
+/// The `postgres` table of `agent.toml`, which describes the local PostgreSQL server.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PostgresConfig {
-    /// Where it lies.
     pub data_dir: PathBuf,
-    /// Address it listens on for clients and the other instances.
+    /// The address on which PostgreSQL listens for clients and the other instances.
     pub listen_host: String,
-    /// Its port.
     pub port: u16,
     /// Passwords of Regent's own roles.
     pub passfile: PathBuf,
-    /// A file with any owner and mode, of which `passfile` is the agent's copy.
+    /// A file with any owner and mode, which the agent copies to `passfile`.
     #[serde(default)]
     pub passfile_source: Option<PathBuf>,
-    /// Where PostgreSQL's programs are; searched for when not said.
+    /// The directory of PostgreSQL's executables. If unset, the agent searches for it.
     #[serde(default)]
     pub bin_dir: Option<PathBuf>,
     /// The newest major version that may run, if it is newer than the tested ones.
     #[serde(default)]
     pub allow_untested_version: Option<u32>,
-    /// From where other instances stream and rewind, as in `pg_hba.conf`: addresses with a mask,
-    /// names, `samehost`, `samenet`.
+    /// The addresses from which other instances may stream and rewind, in `pg_hba.conf` syntax:
+    /// CIDR ranges, host names, `samehost` or `samenet`.
     #[serde(default = "peers")]
     pub peers: Vec<String>,
-    /// Certificates for sessions between instances; without them these are in plain text.
+    /// TLS certificates for connections between instances. Without them these connections are
+    /// unencrypted.
     #[serde(default)]
     pub tls: Option<PostgresTls>,
     /// Lines of `pg_hba.conf` for clients.
@@ -222,46 +224,47 @@ pub struct PostgresConfig {
     /// The directory of the files that a declaration names by `${secret:NAME}`.
     #[serde(default = "secrets_dir")]
     pub secrets_dir: PathBuf,
-    /// Where its Unix socket is made; without it there is none.
+    /// The directory of PostgreSQL's Unix socket. If unset, there is no socket.
     #[serde(default)]
     pub socket_dir: Option<PathBuf>,
-    /// Restores WAL from an archive, as PostgreSQL's `restore_command`; not while detached.
+    /// PostgreSQL's `restore_command`. It is not used while the standby is detached for a role
+    /// change.
     #[serde(default)]
     pub restore_command: Option<String>,
     /// WAL kept for standbys without a slot, in MiB.
     #[serde(default = "wal_keep_mib")]
     pub wal_keep_mib: u64,
-    /// Most WAL that a slot keeps, in MiB.
+    /// The maximum WAL that a replication slot retains, in MiB.
     #[serde(default = "slot_keep_mib")]
     pub slot_keep_mib: u64,
-    /// `replica`, or `logical` for subscribers of the application's.
+    /// `replica`, or `logical` if the application has logical subscribers.
     #[serde(default)]
     pub wal_level: WalLevel,
-    /// Most processes that send WAL, and most slots.
+    /// The maximum number of WAL senders, and of replication slots.
     #[serde(default = "max_senders")]
     pub max_senders: u32,
     /// Where the WAL of a new data directory goes, to have it on a disk of its own.
     #[serde(default)]
     pub wal_dir: Option<PathBuf>,
-    /// Directories of tablespaces that are elsewhere on this host than on the primary's.
+    /// Maps tablespace directories on the primary's host to different directories on this host.
     #[serde(default)]
     pub tablespaces: BTreeMap<PathBuf, PathBuf>,
-    /// Most MiB a second that a copy of another instance transfers.
+    /// The maximum transfer rate of a clone, in MiB/s.
     #[serde(default)]
     pub copy_max_mib_s: Option<u32>,
-    /// How the source compresses such a copy.
+    /// How the source server compresses a clone.
     #[serde(default)]
     pub copy_compression: Option<Compression>,
-    /// A copy that gets no byte for this long is given up, in seconds.
+    /// A clone that receives no data for this many seconds is aborted.
     #[serde(default = "copy_stall_s")]
     pub copy_stall_s: u64,
     /// The user that PostgreSQL runs as when the agent is root.
     #[serde(default)]
     pub run_as: Option<String>,
-    /// Variables for PostgreSQL and the backup program, beside those of the agent itself.
+    /// Environment variables for PostgreSQL and the backup program, in addition to the agent's own.
     #[serde(default, deserialize_with = "deserialize_variables")]
     pub environment: Environment,
-    /// Where the programs of other major versions are, for an upgrade and the way back.
+    /// The executable directories of other major versions, for an upgrade and its rollback.
     #[serde(default)]
     pub other_bin_dirs: Vec<PathBuf>,
     /// The port at which other instances copy the staged copy of a restore or an upgrade.
@@ -269,19 +272,19 @@ pub struct PostgresConfig {
     pub staging_port: Option<u16>,
 }
 
-/// PostgreSQL's own certificate, and whose it believes.
+/// PostgreSQL's own TLS certificate and the CAs that it trusts.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PostgresTls {
-    /// Certificate chain; it names the host of the instance's declared address.
+    /// The certificate chain, which must be valid for the host in the instance's declared address.
     pub cert: PathBuf,
-    /// Private key, for PostgreSQL's user alone.
+    /// The private key, which only PostgreSQL's user may read.
     pub key: PathBuf,
-    /// Authorities of the other instances.
+    /// The CA certificates with which the other instances are verified.
     pub ca: PathBuf,
 }
 
-/// What the WAL has to say.
+/// PostgreSQL's `wal_level`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WalLevel {
@@ -294,7 +297,7 @@ pub enum WalLevel {
 
 /// PostgreSQL's own bound for `max_wal_senders`.
 const MAX_SENDERS: u32 = 262_143;
-/// And for what is kept, in MiB.
+/// PostgreSQL's upper limit for `wal_keep_size` and `max_slot_wal_keep_size`, in MiB.
 const MAX_KEEP_MIB: u64 = 2_147_483_647;
 
 fn wal_keep_mib() -> u64 {
@@ -339,29 +342,26 @@ pub enum AgentConfigError {
     /// The file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// It is not what an agent's configuration looks like.
+    /// The file is not valid TOML or does not have the expected structure.
     #[error("{} is not a valid agent configuration", path.display())]
     Form {
-        /// Which.
         path: PathBuf,
         /// The line and what is wrong with it.
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// A value cannot be.
+    /// A field has an invalid value.
     #[error("{field}: {problem}; {fix}")]
     Value {
         /// Path of the field.
         field: &'static str,
         /// What is wrong.
         problem: String,
-        /// What would be right.
+        /// How to correct the value.
         fix: &'static str,
     },
 }
@@ -427,13 +427,13 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
     }
 }
 
-/// The configuration without the table of its engine.
+/// The engine-independent part of the agent's configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct HostConfig {
     pub engine: EngineKind,
     pub config: AgentConfig<()>,
     pub data_dir: PathBuf,
-    /// The user of the server, if the agent is root.
+    /// The OS user that runs the server, if the agent runs as root.
     pub user: Option<String>,
 }
 
@@ -477,10 +477,11 @@ impl AgentConfig {
         )
     }
 
-    /// Reads and checks the file. Relative paths are relative to it.
+    /// Reads and validates the file. Relative paths in it are resolved against the file's
+    /// directory.
     ///
     /// # Errors
-    /// [`ConfigError`] names the field and the fix.
+    /// [`AgentConfigError`] gives the field and the fix.
     pub fn read(path: &Path) -> Result<Self, AgentConfigError> {
         let mut config = Self::read_common(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
@@ -500,7 +501,7 @@ impl AgentConfig {
         ) {
             *entry = normalize(base, entry);
         }
-        // The check refuses relative paths of tablespaces.
+        // Leave relative tablespace paths unchanged, so that validation rejects them.
         let whole = |it: PathBuf| if it.is_absolute() { normalize(base, &it) } else { it };
         let spaces = std::mem::take(&mut config.postgres.tablespaces).into_iter();
         config.postgres.tablespaces =
@@ -546,7 +547,8 @@ impl AgentConfig {
 }
 
 impl PostgresConfig {
-    /// What PostgreSQL would refuse at its next start, as far as the value alone tells it.
+    /// Rejects values with which PostgreSQL would fail to start, as far as the values alone show
+    /// that.
     fn check(&self) -> Result<(), AgentConfigError> {
         let value =
             |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });

@@ -1,4 +1,4 @@
-//! What the agent's file may say.
+//! Tests the parsing, defaults and validation of the agent's configuration file.
 
 #![allow(clippy::unwrap_used)]
 use super::*;

@@ -1,4 +1,5 @@
-//! Measures the data directory, so that `regent doctor` can say whether a clone would fit the disk.
+//! Periodically measures the size of the data directory, so that `regent doctor` can tell whether a
+//! clone would fit on the disk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,10 +11,11 @@ use crate::report::TaskReport;
 use crate::slots::SlotTopology;
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
-/// A server that has just started first serves the clients that come back.
+/// The delay before measuring, so that a server that has just started first serves the reconnecting
+/// clients.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
-/// Runs until the agent ends. `runs` has a value while the server answers.
+/// Reports the data size until the agent exits. `runs` has a value while the server responds.
 pub async fn measure(
     engine: Arc<dyn DatabaseCapabilities>,
     mut runs: watch::Receiver<Option<SlotTopology>>,
@@ -23,7 +25,7 @@ pub async fn measure(
         tokio::time::sleep(SETTLE_DELAY).await;
         let begun = Instant::now();
         let _ = reports.send(TaskReport::DataBytes(engine.data_bytes().await));
-        // A million files take seconds to list.
+        // Measure large directories less often, because listing a million files takes seconds.
         tokio::time::sleep(MEASURE_INTERVAL.max(begun.elapsed() * 1_000)).await;
     }
 }

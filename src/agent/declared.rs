@@ -1,5 +1,5 @@
-//! What the nodes know of this instance's service. `regent agent init`, `adopt` and `release`
-//! ask for it before they change what manages a directory.
+//! Fetches what the coordinators know about this instance's service. `regent agent init`, `adopt`
+//! and `release` check this before they change how a data directory is managed.
 
 use std::sync::Arc;
 
@@ -10,35 +10,36 @@ use regent_rpc::tls::Tls;
 
 use crate::config::AgentConfig;
 
-/// The service, as far as it is declared.
+/// The coordinators' view of this instance's service.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeclarationStatus {
-    /// It is.
+    /// True if the service is declared.
     pub is_service_declared: bool,
-    /// So is this instance.
+    /// True if this instance is in the service's declaration.
     pub is_instance_declared: bool,
-    /// The nodes have never granted its role.
+    /// True if the service has never had a primary.
     pub is_new: bool,
-    /// The declaration names an outside primary.
+    /// True if the service follows an external primary.
     pub has_source: bool,
     /// All declared instances.
     pub instances: Vec<v1::InstanceSpec>,
-    /// Its role, once an agent of it has reported.
+    /// The service's role state, or `None` if none of its agents has reported yet.
     pub role: Option<v1::Role>,
 }
 
 impl DeclarationStatus {
-    /// The instance that was granted the role last.
+    /// Returns the instance that was most recently made primary.
     pub fn holder(&self) -> Option<&str> {
         let holder = self.role.as_ref().map(|role| role.holder.as_str());
         holder.filter(|name| !name.is_empty())
     }
 }
 
-/// Asks the nodes. The answer includes everything that was acknowledged before.
+/// Queries the coordinators with linearizable reads, so the result includes every acknowledged
+/// change.
 ///
 /// # Errors
-/// Why no node could be asked, in words for operators.
+/// Returns a message for operators if the query fails.
 pub(crate) async fn fetch_declaration(
     config: &AgentConfig,
     tls: Arc<Tls>,

@@ -1,5 +1,6 @@
-//! A delayed standby that waits is well, although it may not stream: after a restart or a failover,
-//! PostgreSQL connects to its upstream only when it has replayed all WAL that it has.
+//! Detects that a standby is deliberately delaying WAL replay. Such a standby is healthy even if it
+//! does not stream, because after a restart or a failover PostgreSQL connects upstream only once it
+//! has replayed all its local WAL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,11 @@ use crate::report::TaskReport;
 use crate::ticker::Ticker;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Replay also works between its waits. After so many looks without a wait, the standby is not delayed.
+/// The number of consecutive polls without a replay wait after which the standby no longer counts
+/// as delayed. One poll is not enough, because replay also makes progress between its waits.
 const POLLS_UNTIL_CLEARED: u32 = 12;
 
-/// Reports the condition while the agent runs.
+/// Reports the `ReplayDelayed` condition for as long as the agent runs.
 pub(crate) async fn watch(
     engine: Arc<dyn Probes>,
     ticker: Ticker,

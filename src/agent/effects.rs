@@ -1,4 +1,5 @@
-//! Carries out the effects of the machine. Only the write of the notebook blocks.
+//! Executes the effects that the agent's state machine requests. Only writing the agent state file
+//! blocks the main loop.
 
 use std::time::Duration;
 
@@ -13,11 +14,13 @@ use crate::notices;
 use crate::report::TaskReport;
 use crate::run::Agent;
 
-/// The agent repeats the count of a rewind for so long, so that it outlasts a time without a leader.
+/// How long the agent keeps reporting what a rewind discarded, so that the report survives a period
+/// without a Raft leader.
 const LOSS_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(3_600);
 
 impl Agent {
-    /// Returns the answer, for an effect that needs one at once.
+    /// Executes one effect, and returns the resulting event if the state machine needs it
+    /// immediately.
     pub(crate) fn execute_effect(&mut self, effect: AgentEffect) -> Option<AgentEvent> {
         match effect {
             AgentEffect::Store(book) => {
@@ -125,7 +128,8 @@ impl Agent {
     }
 
     fn start_step(&mut self, job: StepJob) {
-        // The loop ends the agent now, and its next start takes this step.
+        // The agent is about to exit to replace its fencer, and will run this step after it
+        // restarts.
         if self.should_replace_fencer() {
             self.step = None;
             return;

@@ -1,4 +1,5 @@
-//! Turns the messages of the link, the fencer and the tasks into events of the machine.
+//! Converts messages from the coordinator connection, the fencer and the background tasks into
+//! events for the agent's state machine.
 
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ impl Agent {
                 AgentEvent::Tick
             }
             LinkMessage::Keys(id) => {
-                // The node gives up by itself if the stream has broken.
+                // If the stream has broken, the coordinator abandons the request by itself.
                 let keys = self
                     .server
                     .postgres()
@@ -109,7 +110,8 @@ impl Agent {
             FencerNotification::Stopped(end) => Ok(AgentEvent::ServerEnded(end)),
             FencerNotification::ContainerStops => Ok(AgentEvent::HostStops),
             FencerNotification::Crashed { at } => Ok(AgentEvent::ServerCrashed { at }),
-            // Only a new start of the agent can find out what became of the server (E2).
+            // Exit, because only a newly started agent can determine what happened to the server
+            // (agent takeover rule, E2).
             FencerNotification::Lost => {
                 tracing::error!(
                     "Regent's watchdog process (the fencer) has exited, which also stops \

@@ -1,5 +1,6 @@
-//! Probes the hosts of an outside primary, and changes to Regent's own roles after the takeover
-//! (protocol.md O).
+//! Probes the hosts of an external primary (one that Regent does not manage) while the service
+//! replicates from it. After the takeover, it switches the agent's logins to Regent's own database
+//! roles. See the external primary probe rule (O3).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,33 +15,33 @@ use tokio::sync::{mpsc, watch};
 use crate::guard::FencerHandle;
 use crate::report::TaskReport;
 
-/// A host that has not answered by then is silent.
+/// An external host that does not answer within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Between two probes while the copy streams. Each probe is one login on each host of the source.
+/// Probe interval while this instance streams. Each probe logs in once to each external host.
 const STREAMING_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same without a stream.
+/// Probe interval while this instance does not stream.
 const SEARCH_PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// The same during a takeover, for which clients wait.
+/// Probe interval during a takeover. It is short because clients are waiting.
 const TAKEOVER_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The inputs of the probes.
+/// Tells the probe task which external hosts to probe, and which phase the service is in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExternalProbeInput {
-    /// The listed hosts; empty: the service follows none.
+    /// The declared external hosts. Empty if the service follows no external primary.
     pub hosts: Vec<(String, SourceServer)>,
     pub takeover_revision: Option<Revision>,
-    /// The instance streams, or serves as a primary.
+    /// True if this instance streams, or serves as a primary.
     pub is_settled: bool,
 }
 
-/// The inputs of the tasks.
+/// Channels through which the main loop controls the tasks of this module.
 pub(crate) struct ExternalPrimaryChannels {
     pub probes: watch::Sender<ExternalProbeInput>,
-    /// The end to which the copy has replayed for a takeover.
+    /// The final WAL position that this standby has replayed for a takeover.
     pub replayed_end: watch::Sender<Option<Position>>,
 }
 
-/// Starts the tasks.
+/// Spawns the tasks that probe the external hosts and read the last WAL record.
 pub(crate) fn start(
     engine: &Arc<dyn DatabaseCapabilities>,
     guard: &FencerHandle,
@@ -75,7 +76,8 @@ async fn probe(
         let now = probe_input.borrow_and_update().clone();
         if !now.hosts.is_empty() {
             let mut changes = probe_input.clone();
-            // Clients wait for a takeover, so a silent host must not hold up its first probe.
+            // Abort the current probe when a takeover begins. Clients are waiting, so an
+            // unreachable host must not delay the takeover's first probe.
             let probe_result = tokio::select! {
                 probe_result = probe_hosts(engine.as_ref(), &now) => probe_result,
                 Ok(()) = async { changes.wait_for(|it| it.takeover_revision != now.takeover_revision).await.map(drop) } => continue,
@@ -119,7 +121,8 @@ async fn probe_hosts(
     })
 }
 
-/// Reads the last record of each end to which the copy has replayed for a takeover.
+/// Whenever this standby has replayed to the end of its WAL for a takeover, reports whether the
+/// last record is a shutdown checkpoint.
 async fn check_last_records(
     engine: Arc<dyn DatabaseCapabilities>,
     mut ends: watch::Receiver<Option<Position>>,

@@ -1,4 +1,5 @@
-//! A server that ends at each start, before it answers: the condition `starts_fail`, with its reason.
+//! Explains why PostgreSQL exits during startup. It finds the last fatal error in the server's log,
+//! and reports it in the `are_starts_failing` condition.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -9,9 +10,10 @@ use regent_core::role::condition::ConditionKind;
 use crate::report::TaskReport;
 use crate::steps::StepExecutor;
 
-/// So much of the log's end is searched. Refused logins fill most of it.
+/// How much of the end of the log is searched. Refused logins usually fill most of it.
 const TAIL_BYTES: u64 = 64 << 10;
-/// The reason leaves room for the path of the log in the condition's sentence.
+/// Maximum length of the error text, which leaves space for the log's path in the condition's
+/// message.
 const MAX_REASON_CHARS: usize = 130;
 
 impl StepExecutor {
@@ -44,11 +46,12 @@ impl StepExecutor {
     }
 }
 
-/// The reason of the last start, and the log that has it. With `logging_collector`, the server's own output
-/// has only what went wrong before the collector ran.
+/// Returns the fatal error of the last start and the log file that contains it. With
+/// `logging_collector`, the server's own output has only the errors from before the collector
+/// started.
 fn find_start_failure(log: PathBuf, data_dir: &Path) -> Option<(String, PathBuf)> {
     let own = read_log_tail(&log).unwrap_or_default();
-    // What stands before this hint is of earlier starts.
+    // Everything before this hint is irrelevant, because the server got past it.
     let own = own.rsplit("Future log output will appear").next().unwrap_or_default();
     if let Some(reason) = last_fatal_error(own) {
         return Some((reason, log));
@@ -60,7 +63,7 @@ fn find_start_failure(log: PathBuf, data_dir: &Path) -> Option<(String, PathBuf)
     })
 }
 
-/// The text of an error that ends a process, in a line of a plain, a CSV or a JSON log.
+/// Extracts the message of a FATAL or PANIC error from a line of a plain, CSV or JSON log.
 fn parse_fatal_message(line: &str) -> Option<&str> {
     ["PANIC", "FATAL"].into_iter().find_map(|level| {
         let (_, rest) = line.split_once(level)?;
@@ -80,7 +83,8 @@ fn read_log_tail(log: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The last error of the last start, without the refusals of logins that came too early.
+/// Returns the last fatal error of the most recent start, ignoring logins that were refused because
+/// the server was not ready.
 fn last_fatal_error(log: &str) -> Option<String> {
     let last_start = log.lines().rev().take_while(|line| !line.contains("starting PostgreSQL"));
     let mut errors = last_start.filter_map(parse_fatal_message);

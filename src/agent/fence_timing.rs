@@ -1,8 +1,9 @@
-//! How long it took to end everything, each time, from the order to the proof (protocol.md C6): the
-//! slowest is kept over restarts. A budget is worth nothing that no end keeps.
+//! Measures how long it takes to kill the server, and keeps the slowest time across restarts. The
+//! lease timing budget (C6) is valid only if fencing really finishes within `fence_budget_ms`.
 //!
-//! Two clocks: what the agent waited, which is what a role change waits for, and what the fencer itself
-//! needed, from its order or deadline on. Deadlines rest on the second one alone.
+//! Two times are recorded: how long the agent waited for the proof, which is what a role change
+//! waits for, and how long the fencer itself needed after the request or deadline. Lease deadlines
+//! depend only on the second.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,34 +12,35 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 const STATS_FILE: &str = "slowest-fences-ms";
-/// A budget is at least so many times the slowest.
+/// The budget should be at least this many times the measured duration. Otherwise a warning is
+/// logged.
 const BUDGET_SAFETY_FACTOR: u32 = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SlowestFence {
-    /// By whatever clock.
+    /// The slowest time measured by either the agent or the fencer.
     overall: Duration,
-    /// By the fencer's own.
+    /// The slowest time measured by the fencer itself.
     by_fencer: Duration,
 }
 
-/// What is known of them.
+/// The slowest measured times for killing the server, and the budget that they must fit.
 #[derive(Clone, Debug)]
 pub struct FenceTimings {
     dir: PathBuf,
     budget: Duration,
     slowest: Arc<Mutex<SlowestFence>>,
-    /// Held by the thread that writes. Each thread writes the newest values, so no older ones come
-    /// last.
+    /// Serializes writes of the file. Each writer saves the newest values, so older values never
+    /// overwrite newer ones.
     writing: Arc<Mutex<()>>,
 }
 
-/// By whose clock an end was measured.
+/// Which process measured how long it took to kill the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MeasuredBy {
-    /// The agent's: from its order to the proof in its hand.
+    /// The agent, from its request until it received the proof.
     Agent,
-    /// The fencer's: from the order or the deadline until no process was left.
+    /// The fencer, from the request or deadline until no process was left.
     Fencer,
 }
 
@@ -52,7 +54,8 @@ impl std::fmt::Display for MeasuredBy {
 }
 
 impl FenceTimings {
-    /// With what was kept below `dir`. A file that is not there or says nothing is no fence.
+    /// Loads the saved times from `dir`. A missing or unreadable file means that nothing was
+    /// measured yet.
     pub fn open(dir: &Path, budget: Duration) -> Self {
         let text = std::fs::read_to_string(dir.join(STATS_FILE)).unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
@@ -75,7 +78,7 @@ impl FenceTimings {
         }
     }
 
-    /// One more; `what` ended it.
+    /// Records and logs one measurement. `what` describes what triggered the kill.
     pub fn record(&self, took: Duration, by: MeasuredBy, what: &str) {
         let budget = self.budget;
         if took > budget {
@@ -117,12 +120,14 @@ impl FenceTimings {
         }
         drop(slowest);
         let fences = self.clone();
-        // In a thread of its own: the thread that has the proof must not wait for this.
+        // Write in a separate thread, so that the thread that delivers the fencing proof is not
+        // delayed.
         let write = move || {
             let _turn = fences.writing.lock();
             let now = *fences.slowest.lock();
             let text = format!("{} {}\n", now.overall.as_millis(), now.by_fencer.as_millis());
-            // Whole or not at all: a start at this moment must not read that there was none.
+            // Replace the file atomically, so that an agent that starts now does not read an empty
+            // file.
             if let Err(error) =
                 regent_fencer::replace_file(&fences.dir, STATS_FILE, text.as_bytes())
             {
@@ -136,17 +141,18 @@ impl FenceTimings {
         drop(std::thread::Builder::new().name("fences".to_owned()).spawn(write));
     }
 
-    /// The slowest of all, in milliseconds; 0: none was measured.
+    /// Returns the slowest measured time in milliseconds, or 0 if there is no measurement.
     pub fn slowest_ms(&self) -> u64 {
         u64::try_from(self.slowest.lock().overall.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// What is set aside for one, in milliseconds.
+    /// Returns the time reserved for killing the server, in milliseconds.
     pub fn budget_ms(&self) -> u64 {
         u64::try_from(self.budget.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// C6: deadlines rest on a time that the fencer did not keep; a lapse proves no end then.
+    /// True if the fencer has ever needed longer than the budget. The lease timing budget (C6) then
+    /// does not hold, so lease expiry does not prove that the server has stopped.
     pub fn has_exceeded_budget(&self) -> bool {
         self.slowest.lock().by_fencer > self.budget
     }

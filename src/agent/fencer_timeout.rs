@@ -1,5 +1,5 @@
-//! The facts by which the agent decides how long it waits for a silent fencer
-//! ([`regent_core::agent::patience`]).
+//! Tracks the requests that are waiting for the fencer. They determine how long the agent waits for
+//! an unresponsive fencer ([`regent_core::agent::patience`]).
 
 use std::sync::Arc;
 
@@ -11,13 +11,15 @@ use regent_fencer::client::TimeoutExtension;
 #[derive(Default)]
 struct FencerDuties {
     deadline: Option<ClockReading>,
-    /// Deadlines that are posted, and that the fencer has not answered.
+    /// Deadlines that have been queued, but that the fencer has not confirmed yet.
     queued_deadlines: Vec<ClockReading>,
     kill_count: usize,
 }
 
 impl FencerDuties {
-    /// Judged at each look, because an earlier request in the queue can take the confirmed deadline away.
+    /// True if a kill is pending, or a queued deadline is not covered by the confirmed one. This is
+    /// recomputed at each check, because an earlier queued request can clear the confirmed
+    /// deadline.
     fn is_urgent(&self) -> bool {
         let is_uncovered =
             |until: &ClockReading| self.deadline.is_none_or(|held| until.is_before(held));
@@ -25,14 +27,15 @@ impl FencerDuties {
     }
 }
 
-/// What the fencer has to do. The thread that waits for the fencer reads it.
+/// Shared record of the fencer's confirmed deadline and pending requests. The thread that waits for
+/// the fencer reads it.
 #[derive(Clone, Default)]
 pub(crate) struct FencerRequestTracker(Arc<Mutex<FencerDuties>>);
 
-/// A kill or a deadline that waits for the fencer as long as this value lives.
+/// Marks a kill or a deadline as pending until this value is dropped.
 pub(crate) struct PendingFencerRequest {
     tracker: FencerRequestTracker,
-    /// `None` for a kill.
+    /// The requested deadline. `None` if the request is a kill.
     deadline: Option<ClockReading>,
 }
 

@@ -1,4 +1,4 @@
-//! What an agent keeps, against the golden files (docs/internals/formats.md).
+//! Checks the format of the agent state file against the golden files (docs/internals/formats.md).
 #![allow(clippy::unwrap_used)]
 
 use regent_core::agent::AgentState;

@@ -1,9 +1,9 @@
-//! Ends the connections of processes that were killed and do not die.
+//! Closes the client connections of server processes that were killed but have not exited.
 //!
-//! A process that waits for a stalled disk obeys SIGKILL when the disk returns, which may be never. Its
-//! client would wait as long, for an answer that must not come any more: another instance may be primary.
-//! The kernel hands out a copy of its socket (`pidfd_getfd`), and a socket that is shut down says the
-//! last word to both sides.
+//! A process that is blocked on a stalled disk dies only when the disk responds, which may be
+//! never. Its client would wait just as long, although another instance may already be primary. The
+//! agent therefore duplicates the process's sockets (`pidfd_getfd`) and shuts them down, which ends
+//! the connections at both ends.
 
 use std::os::fd::RawFd;
 use std::sync::Once;
@@ -16,11 +16,12 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
 use crate::pod_fencer::PidNamespace;
 
-/// A sound host ends all processes of a server within tens of milliseconds.
+/// How long to wait for killed processes before closing their connections. On a healthy host they
+/// exit within tens of milliseconds.
 const EXIT_WAIT: Duration = Duration::from_millis(150);
 
-/// Waits for `killing`, and meanwhile ends the connections of whatever below the process `fencer` survives
-/// it.
+/// Waits for `killing` to finish, and meanwhile closes the connections of any surviving descendants
+/// of the process `fencer`.
 pub async fn disconnect_survivors<T>(
     namespace: PidNamespace,
     fencer: i32,
@@ -52,7 +53,6 @@ pub async fn disconnect_survivors<T>(
     }
 }
 
-/// All descendants of a process.
 fn descendants(pid: i32) -> Vec<i32> {
     let mut found = Vec::new();
     let mut next = vec![pid];
@@ -71,10 +71,11 @@ fn descendants(pid: i32) -> Vec<i32> {
     found
 }
 
-/// Shuts the connections of one process down; how many there were.
+/// Shuts down the connections of one process, and returns their number.
 fn shut_down_sockets(namespace: &PidNamespace, pid: i32) -> u32 {
     static WARN_ONCE: Once = Once::new();
-    // Named before its files are listed: another process with its number has other ones.
+    // Open the pidfd before listing the files, so that a reused pid cannot lead to another
+    // process's sockets being closed.
     let Ok(process) = namespace.pidfd(pid) else { return 0 };
     let files = std::fs::read_dir(procfs::path(pid, "fd")).into_iter().flatten().flatten();
     let sockets = files.filter_map(|file| {

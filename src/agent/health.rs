@@ -1,5 +1,6 @@
-//! Checks the instance as the application meets it: seldom, when something has changed, and more often
-//! while a check fails. A result stays while the server cannot be asked, so that a failover still knows it.
+//! Checks whether the application can use this instance. The checks run rarely, whenever something
+//! relevant has changed, and more often while they fail. The last result is kept while the server
+//! is unreachable, so that a failover can still use it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +14,24 @@ use tokio::time::{Instant, sleep};
 use crate::report::TaskReport;
 use crate::ticker::Ticker;
 
-/// Between two looks whether a database, a role's setting or a file has changed.
+/// The interval for checking whether a database, a role's setting or a file has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Between two runs over all databases, while all is well and while it is not.
+/// The interval between checks of all databases: first while healthy, then while unhealthy.
 const DATABASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
-/// The same for the service's own check. One that fails runs at each look.
+/// The interval of the service's custom check: first while it passes, then while it fails (at every
+/// poll).
 const CUSTOM_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(60), Duration::ZERO];
-/// A new primary first serves the clients that come back. A check that fails is repeated after this time too.
+/// The delay before the first check, so that a new primary first serves the reconnecting clients. A
+/// failed check is also retried after this delay.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
 
-/// What the loop knows of a server that runs.
+/// The state of a running server, which the main loop passes to the health checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HealthCheckTarget {
     pub is_primary: bool,
-    /// The service's own check.
+    /// The service's custom health check, if it declares one.
     pub check: Option<Box<HealthCheckQuery>>,
-    /// Where clients connect, while the instance lets them in.
+    /// The address for clients, or `None` while the instance rejects client connections.
     pub client_address: Option<SourceServer>,
 }
 
@@ -37,11 +40,11 @@ struct HealthChecker {
     ticker: Ticker,
     reports: mpsc::UnboundedSender<TaskReport>,
     health: DatabaseHealth,
-    /// The inputs of the last run over the databases, and when it ended.
+    /// The inputs of the last check of all databases, and when it finished.
     last_run: Option<(String, Instant)>,
     /// Why the service's check fails.
     failure: Option<String>,
-    /// The databases could not be checked, and the log has said so.
+    /// True if the databases could not be checked and a warning has already been logged.
     is_unchecked: bool,
 }
 
@@ -69,7 +72,8 @@ impl HealthChecker {
         }
     }
 
-    /// One failure may be a conflict with replay, or the first moment of a role change.
+    /// Runs the service's custom check. A first failure is retried, because it may be only a
+    /// recovery conflict or the beginning of a role change.
     async fn run_custom_check(&mut self, check: &HealthCheckQuery, at: &SourceServer) {
         if self.failure.is_none() {
             if self.engine.fails(check, at).await.is_none() {
@@ -118,7 +122,8 @@ impl HealthChecker {
     }
 }
 
-/// Checks while the agent runs. A check that is under way ends when the instance changes its state.
+/// Runs the health checks until the agent exits. A running check is cancelled when the instance's
+/// state changes.
 pub(crate) async fn watch(
     engine: Arc<dyn Probes>,
     ticker: Ticker,

@@ -1,4 +1,5 @@
-//! The host's part in declared settings: it forbids some, and has the secrets that others name.
+//! Applies this host's rules to a service's declared settings. It removes the settings that
+//! `agent.toml` forbids, and resolves `${secret:NAME}` references from local files.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,68 +9,68 @@ use regent_engine::DeclaredSettings;
 
 use crate::config::PostgresConfig;
 
-/// The entry of `forbid_declared` for the access rules.
+/// The `forbid_declared` entry that forbids declared access rules.
 const ACCESS: &str = "access";
-/// The entry for each parameter that [`is_privileged`] names.
+/// The `forbid_declared` entry that forbids every parameter for which [`is_privileged`] is true.
 const PRIVILEGED: &str = "privileged";
 const FORBIDDEN_MESSAGE: &str =
     "forbidden by postgres.forbid_declared in the agent's configuration file";
-/// A shorter text would be found in ordinary words.
+/// Shorter secrets are not scrubbed from messages, because they would match ordinary words.
 const MIN_SCRUBBED_BYTES: usize = 3;
 
-/// A field below `postgresql`, and the cause.
+/// A refused setting: its field under `postgresql`, and the reason.
 pub type RefusedSetting = (String, String);
 
-/// The rules of the agent's file.
+/// This host's restrictions on declared settings and its secrets directory, from `agent.toml`.
 #[derive(Clone, Debug)]
 pub struct HostRules {
     secrets_dir: PathBuf,
     forbidden: Vec<String>,
 }
 
-/// Declared settings for this host.
+/// A service's declared settings after this host's rules were applied.
 #[derive(Default)]
 pub struct ResolvedSettings {
-    /// The allowed settings, with their secrets. `None`: a secret cannot be read.
+    /// The allowed settings with their secrets resolved, or `None` if a secret cannot be read.
     pub settings: Option<DeclaredSettings>,
     /// The forbidden settings, and those whose secret cannot be read.
     pub refused: Vec<RefusedSetting>,
-    /// The secrets in them.
+    /// The secret values in the settings, for scrubbing error messages.
     pub secrets: KnownSecrets,
 }
 
-/// Texts that no report may hold.
+/// Secret values that must not appear in any report.
 #[derive(Default)]
 pub struct KnownSecrets(BTreeSet<String>);
 
 impl KnownSecrets {
-    /// Adds these.
     pub fn extend(&mut self, more: Self) {
         self.0.extend(more.0);
     }
 
-    /// `text` with a placeholder for each secret. PostgreSQL repeats a value that it refuses.
+    /// Replaces each secret in `text` with a placeholder. This is needed because PostgreSQL's
+    /// errors quote the value that it refuses.
     pub fn scrub(&self, text: &str) -> String {
-        // In this order a secret goes before its own beginning.
+        // Reverse order replaces a secret before any other secret that is a prefix of it.
         let known = self.0.iter().rev().filter(|it| it.len() >= MIN_SCRUBBED_BYTES);
         known.fold(text.to_owned(), |text, secret| text.replace(secret, SECRET_PLACEHOLDER))
     }
 }
 
-/// Whether `entry` can stand in `forbid_declared`: a name, which may end in `*`.
+/// True if `entry` is valid in `forbid_declared`: a name, which may end in `*`.
 pub fn is_valid_forbid_entry(entry: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._".contains(c);
     !entry.is_empty() && entry.strip_suffix('*').unwrap_or(entry).chars().all(is_plain)
 }
 
 impl HostRules {
-    /// The rules of this file.
     pub fn from_config(config: &PostgresConfig) -> Self {
         let forbidden = config.forbid_declared.iter().map(|it| it.to_ascii_lowercase()).collect();
         Self { secrets_dir: config.secrets_dir.clone(), forbidden }
     }
 
-    /// The entries that are neither a keyword nor a pattern.
+    /// Returns the `forbid_declared` entries that name a single parameter, rather than a keyword or
+    /// a pattern.
     pub fn named_parameters(mut self) -> Vec<String> {
         self.forbidden.retain(|it| !it.ends_with('*') && it != ACCESS && it != PRIVILEGED);
         self.forbidden

@@ -1,14 +1,14 @@
-//! regent-agent: the sidecar of one instance. `regent_core::agent::machine` decides, and this crate is its
-//! shell.
+//! regent-agent: the process that manages one database instance. `regent_core::agent::machine`
+//! makes the decisions, and this crate performs the I/O.
 //!
 //! ```text
-//!  link, guard, probes, steps ──> events ──> Machine ──> effects ──> link (session, stream)
-//!                                               │                ──> guard ──> fencer ──> PostgreSQL
-//!                                               ▼                ──> steps ──> engine
-//!                                  tasks, status, http           ──> notes, notices
+//!  coordinators, fencer,  ──> events ──> state machine ──> effects ──> coordinators (session, stream)
+//!  probes, steps                              │                    ──> fencer ──> PostgreSQL
+//!                                             ▼                    ──> steps ──> engine
+//!                                    tasks, status, HTTP           ──> agent state file, log
 //! ```
-//! The agent may be restarted at any time: what runs goes on under the fencer, and what was
-//! promised lies in `notes`.
+//! The agent may be restarted at any time, because the server keeps running under the fencer, and
+//! the agent's durable promises are in the agent state file.
 
 mod backups;
 mod certificates;

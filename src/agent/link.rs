@@ -1,6 +1,6 @@
-//! The agent's connection with the nodes: a session that it renews, and a stream to one node at a
-//! time. The link comes back by itself after a break. It hands everything that arrives to the
-//! agent's loop.
+//! The agent's connection to the coordinators: a session that it renews, and a stream to one
+//! coordinator at a time. It reconnects automatically, and forwards everything that it receives to
+//! the agent's main loop.
 
 use std::time::Duration;
 
@@ -22,58 +22,57 @@ use regent_rpc::convert::maintenance::SettingsCheck;
 use regent_rpc::convert::topology::service_from_proto;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// One attempt to reach a node.
+/// The timeout of one attempt to connect to a coordinator.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
-/// A policy that is older is read again.
+/// The maximum staleness allowed when reading the service's policy.
 const MAX_POLICY_AGE_MS: u64 = 5_000;
-/// Between two attempts.
+/// The delay between connection attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Between two attempts of a start that is refused again and again: what is wrong waits for people,
-/// or for the session of another agent to end.
+/// The longest delay between attempts when the agent's registration keeps being refused. Such a
+/// refusal lasts until an operator acts or another agent's session ends.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Number of the ask with which a new session of the same start is announced.
+/// The request number with which a running agent announces a new session.
 const NEW_SESSION_REQUEST: u64 = u64::MAX;
 
-/// What the link tells the loop.
+/// A message from the coordinator connection to the agent's main loop.
 pub enum LinkMessage {
-    /// A session is open. The agent answers with its start.
+    /// A session is open. The main loop replies with the description of this agent start.
     Session(SessionLease, oneshot::Sender<AgentStart>),
-    /// A stream is open, and this is how to speak on it.
+    /// A stream to a coordinator is open. Carries the handle for sending on it.
     Attached(AgentSender),
-    /// An answer to an ask, or to the hello.
+    /// The reply to a numbered request, or to the initial hello.
     Answer(u64, AgentRequestOutcome),
-    /// What to be.
+    /// The instance's desired role and configuration.
     Instruction(Box<Instruction>),
-    /// A question about settings.
+    /// A request to validate settings.
     Check(SettingsCheck),
-    /// A question for the keys of this verification.
+    /// A request for the keys of the rows in which this verification found differences.
     Keys(Revision),
-    /// The leader asks for a report at once.
+    /// The Raft leader requests an immediate report.
     Call,
-    /// A renewal was acknowledged, or something else became of the session.
+    /// A renewal was acknowledged, or the session's state changed in another way.
     Renewed,
     /// The stream broke.
     Detached(String),
 }
 
-/// The instance for which the agent speaks.
+/// Identifies the agent and its instance to the coordinators.
 #[derive(Clone, Debug)]
 pub struct LinkIdentity {
-    /// The service.
     pub service: ServiceName,
-    /// The instance.
     pub instance: InstanceName,
-    /// The engine that the configuration names.
+    /// The engine configured in `agent.toml`.
     pub engine: EngineKind,
-    /// C6.
+    /// The time reserved for killing the server, which is part of the lease timing budget (C6).
     pub fence_budget: Duration,
-    /// Which renewals it asks for.
+    /// The label of the agent's session.
     pub label: String,
 }
 
-/// Keeps a session and a stream until the agent stops listening to `heard`. `cuts` says until when a drill
-/// keeps the stream down. `least_ttl_ms` is the ttl below which a new session would lose the primary's lease.
+/// Maintains a session and a stream until the receiver of `heard` is dropped. `cuts` gives the time
+/// until which a drill keeps the stream disconnected. `least_ttl_ms` is the TTL below which a new
+/// session would lose the primary's lease.
 pub async fn run(
     client: Client,
     speaker: LinkIdentity,
@@ -122,27 +121,28 @@ pub async fn run(
             let _ = heard.send(LinkMessage::Detached(broke.why)).await;
         }
         let pause = retry_delay(refused, &mut refusals);
-        // A failover may wait for this agent. The pause only keeps failed attempts from spinning.
+        // Reconnect quickly, because a failover may be waiting for this agent. The delay only
+        // prevents a busy loop.
         tokio::time::sleep_until(if refused { tokio::time::Instant::now() } else { began } + pause)
             .await;
     }
 }
 
-/// The pause doubles after each refusal in a row, and is short after anything else. A node that is
-/// gone is no reason to keep the other nodes waiting.
+/// Returns the delay before the next attempt. It doubles with each consecutive refusal, and is
+/// short after any other failure, because another coordinator may be reachable.
 fn retry_delay(refused: bool, refusals: &mut Backoff) -> Duration {
     if !refused {
         refusals.reset();
         return RETRY_DELAY;
     }
-    // Agents that were refused together do not come back together.
+    // Add jitter, so that agents that were refused together do not retry together.
     refusals.next_delay().mul_f64(rand::random_range(1.0..1.25))
 }
 
-/// Why a stream ended.
+/// Why the stream to a coordinator ended.
 struct StreamFailure {
     why: String,
-    /// A node said no, and would again.
+    /// True if a coordinator refused the agent and would do so again.
     refused: bool,
 }
 
@@ -191,25 +191,26 @@ async fn open_session(
     Session::open(client, options).await.map_err(|error| error.to_string())
 }
 
-/// Whether the session must be replaced, because the policy wants another ttl. While a primary
-/// holds its lease by the session, only a longer ttl is a reason. The fencer's deadline does not
-/// fall, so the lapse must not come earlier either (docs/adr/0010, 3). A shorter ttl is in force
-/// from the next grant on.
+/// True if the session must be replaced because the policy requires a different TTL. While the
+/// session holds a primary's lease, only a longer TTL counts: the fencer's deadline never moves
+/// earlier, so the lease must not expire earlier either (docs/adr/0010, 3). A shorter TTL takes
+/// effect with the next grant.
 fn needs_new_ttl(session: &Session, ttl: u64, desired_ttl_ms: u64) -> bool {
     let holds = session.hold().grant() > Revision(0);
     if holds { desired_ttl_ms > ttl } else { desired_ttl_ms != ttl }
 }
 
-/// Whether this session holds nothing any more. Either it ended, or its right ran out while no node
-/// could be reached. No renewal brings such a right back (C1). A new session is bound to the same
-/// epoch.
+/// True if the session has ended, or its lease has expired locally while the coordinators were
+/// unreachable. No renewal revives such a lease (early holder expiry rule, C1), so a new session
+/// must be bound to the same epoch.
 fn is_session_over(session: &Session) -> bool {
     let hold = session.hold();
     let mark = hold.grant();
     hold.over().is_some() || mark.0 > 0 && hold.standing(mark) == EpochStatus::Over
 }
 
-/// One stream, from its hello to its end; `Ok` when the agent stops listening to `heard`.
+/// Runs one stream to a coordinator, from its hello until it ends. Returns `Ok` when the receiver
+/// of `heard` is dropped.
 async fn run_stream(
     client: &Client,
     speaker: &LinkIdentity,
@@ -272,11 +273,11 @@ async fn run_stream(
                     }
                     continue;
                 }
-                // The stream stays. Only the session is replaced (a fence ends the session of the
-                // holder).
+                // Keep the stream and replace only the session. This happens, for example, when
+                // fencing ends the primary's session.
                 let next = open_session(client, speaker, ttl_ms).await?;
-                // The old session is abandoned and not closed. The word that it is closed could
-                // come before the new one is bound, and would end the lease.
+                // Abandon the old session instead of closing it. A close request could be applied
+                // before the new session is bound, and would end the lease.
                 session.abandon();
                 *session = next;
                 changes = session.hold().subscribe();

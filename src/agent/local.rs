@@ -1,5 +1,5 @@
-//! What the engine finds and sees, in the words of the core, which keeps what the agent knows of its
-//! database ([`regent_core::agent::local`]).
+//! Converts the engine's observations of the data directory and the server to the types that the
+//! agent's state machine uses ([`regent_core::agent::local`]).
 
 use regent_core::agent::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
 use regent_core::role::Lsn;
@@ -7,7 +7,7 @@ use regent_core::role::observe::WalSenderStatus;
 use regent_core::time::Micros;
 use regent_engine::DataDirInspection;
 
-/// What lies in the data directory.
+/// Converts the result of inspecting the data directory to the state machine's type.
 pub fn discovery_to_core(found: &DataDirInspection) -> DataDirContents {
     match found {
         DataDirInspection::Empty => DataDirContents::Empty,
@@ -26,7 +26,8 @@ pub fn discovery_to_core(found: &DataDirInspection) -> DataDirContents {
     }
 }
 
-/// What a look at the server shows. `senders` are the streams of instances among those of the look.
+/// Converts an observation of the server to the state machine's type. `senders` lists only the
+/// walsenders that stream to instances of the service.
 pub fn observation_to_core(
     it: regent_engine::ServerObservation,
     senders: Vec<WalSenderStatus>,
@@ -51,28 +52,30 @@ pub fn observation_to_core(
     }
 }
 
-/// A standby that has left its upstream's history says "streaming" too, up to the fork and again.
+/// True if the standby is really streaming. The status alone is not enough, because a diverged
+/// standby also reports "streaming" while it repeatedly streams up to the fork point.
 fn is_streaming(receiver: &regent_engine::WalReceiverProcess, replayed: Lsn) -> bool {
     receiver.status == "streaming" && receiver.head >= Some(replayed)
 }
 
-/// As it is declared: the server knows an address of IPv6 without its brackets.
+/// Formats a host and port as the declaration does. PostgreSQL reports an IPv6 address without
+/// brackets, so they are added here.
 fn format_address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// The parts of `HOST:PORT`. The host of IPv6 loses its brackets.
+/// Splits `HOST:PORT`, and removes the brackets around an IPv6 address.
 pub fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
 }
 
-/// Whole microseconds of a duration.
+/// Converts a duration to whole microseconds, saturating on overflow.
 pub fn micros(time: std::time::Duration) -> Micros {
     Micros(u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
 }
 
-/// Whole milliseconds of it.
+/// Converts a duration to whole milliseconds, saturating on overflow.
 pub fn millis(time: std::time::Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

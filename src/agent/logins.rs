@@ -1,7 +1,8 @@
-//! Fresh logins: whether the server completes them, and why they are slow.
+//! Probes the local PostgreSQL server with new logins, and reports whether they complete and why
+//! they are slow.
 //!
-//! A slow login is never given up for a new one, because the new one would be as slow. Further attempts
-//! begin beside it, so that one stuck process cannot pass for a stuck server.
+//! A slow login is never abandoned for a new one, which would be just as slow. Further attempts run
+//! in parallel with it, so that one stuck backend is not mistaken for a stuck server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,34 +23,36 @@ use crate::postmaster::{PostmasterSnapshot, inspect_postmaster};
 use crate::report::{LoginFailure, TaskReport};
 use crate::ticker::{Ticker, duration};
 
-/// A login that takes longer is reported as missing, and the second attempt begins.
+/// A login that takes longer than this is reported as not completed, and a second attempt starts.
 const LOGIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// The time between two attempts doubles up to this.
+/// Upper limit of the delay between parallel login attempts, which doubles after each attempt.
 const MAX_ATTEMPT_DELAY: Duration = Duration::from_secs(10);
-/// PostgreSQL's own default limit for a login.
+/// Timeout of one login attempt. It equals PostgreSQL's default `authentication_timeout`.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
-/// A login that takes so long begins the condition `logins_slow`.
+/// A login that takes this long raises the condition `logins_slow`.
 const SLOW_LOGIN_THRESHOLD: Duration = Duration::from_millis(700);
-/// The condition ends after so long without a slow login.
+/// The condition `logins_slow` clears after this long without a slow login.
 const SLOW_CLEARS_AFTER: Duration = Duration::from_secs(3);
-/// A standby is tried so many times less often, as each login costs it a process.
+/// A standby is probed this many times less often than a primary, because each login forks a
+/// backend.
 const STANDBY_INTERVAL_FACTOR: u32 = 5;
-/// Between two logins of a resting standby.
+/// Interval between login probes on a standby during idle polling.
 const IDLE_STANDBY_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How often a process has been put to sleep or aside: one that is frozen, or that waits for a dead
-/// disk, adds nothing to that, however many knock.
+/// Returns the number of context switches of a process. The count stays constant while the process
+/// is frozen or blocked on a dead disk, however many clients connect.
 fn context_switch_count(pid: Option<i32>) -> Option<u64> {
     let status = std::fs::read_to_string(procfs::path(pid?, "status")).ok()?;
     let of = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
     Some(status.lines().filter_map(of).sum())
 }
 
-/// Whether the postmaster runs when a connection asks for it. Without one it may sleep for a minute.
+/// Tracks whether the postmaster runs after a connection attempt. Without a connection to handle, a
+/// healthy postmaster may sleep for a minute.
 struct PostmasterActivity {
     pid: Option<i32>,
     context_switches: Option<u64>,
-    /// The oldest attempt since the postmaster last ran.
+    /// Start time of the oldest login attempt since the postmaster last ran.
     oldest_attempt_at: Option<Instant>,
 }
 
@@ -66,7 +69,8 @@ impl PostmasterActivity {
     }
 }
 
-/// What a refusal of a living server is told as.
+/// Converts a login refusal from a running server to the observation that is reported to the state
+/// machine.
 fn refusal(error: &SqlError) -> Option<HealthProbeResult> {
     let kind = match error.login_rejection()? {
         LoginRejection::Refused => ConditionKind::LoginRefused,
@@ -76,7 +80,8 @@ fn refusal(error: &SqlError) -> Option<HealthProbeResult> {
     Some(HealthProbeResult::Refused(kind, error.server_message()))
 }
 
-/// The resource that this host's processes wait for most, if they wait for a fifth of their time.
+/// Describes the resource that this host's processes wait for most, if they wait at least 20% of
+/// the time.
 fn describe_host_pressure() -> Option<String> {
     let share = |(file, name): (&str, &'static str)| {
         let text = std::fs::read_to_string(format!("/proc/pressure/{file}")).ok()?;
@@ -85,7 +90,7 @@ fn describe_host_pressure() -> Option<String> {
     };
     let all = [("cpu", "the CPU"), ("io", "disk I/O"), ("memory", "memory")];
     let Some((percent, name)) = all.into_iter().filter_map(share).max() else {
-        // The kernel does not record pressure.
+        // This kernel has no pressure stall information, so use the load average.
         let text = std::fs::read_to_string("/proc/loadavg").ok()?;
         let load = text.split('.').next()?.parse::<usize>().ok()?;
         let count = std::thread::available_parallelism().ok()?.get();
@@ -100,12 +105,13 @@ struct LoginProber {
     interval: Duration,
     probe_disk_now: Arc<Notify>,
     reports: mpsc::UnboundedSender<TaskReport>,
-    /// When the condition was last reported.
+    /// When the condition `logins_slow` was last reported. `None` if the condition is not raised.
     slow_reported_at: Option<Instant>,
 }
 
 impl LoginProber {
-    /// The outcome of the first attempt that ends. Meanwhile it reports that no login has completed.
+    /// Returns the result of the first login attempt that finishes. While waiting, it reports that
+    /// no login has completed yet.
     async fn log_in(
         &mut self,
         pulse: &mut PostmasterActivity,
@@ -143,7 +149,8 @@ impl LoginProber {
         let _ = self.reports.send(TaskReport::Probed(Err(login)));
     }
 
-    /// Reports the condition with its cause. The server may be slow to name one, so the probe does not wait.
+    /// Reports the condition `logins_slow` with its cause. A separate task queries the cause,
+    /// because the server may answer slowly.
     fn report_slow_login(&mut self, waited: Duration) {
         self.slow_reported_at = Some(Instant::now());
         let (engine, reports) = (Arc::clone(&self.engine), self.reports.clone());
@@ -160,7 +167,8 @@ impl LoginProber {
     }
 }
 
-/// Watches the postmaster of a resting agent at each beat, and returns when a login is due (Q2).
+/// Watches the postmaster through `/proc` during idle polling. Returns when the next login is due,
+/// or at the first sign of a fault, as the immediate fault reporting rule (Q2) requires.
 async fn watch_while_idle(
     engine: &dyn Probes,
     ticker: &Ticker,
@@ -180,28 +188,30 @@ async fn watch_while_idle(
     while timeout_at(ticker.last_tick_within(each), ticker.wait_until_active()).await.is_err() {
         let Some(now) = pid.and_then(inspect_postmaster) else { return };
         let before = last.replace(now).unwrap_or(now);
-        // The child may be the sender of a standby, or of a foreign stream (D18).
+        // The child that started or exited may be the walsender of a standby, or of a foreign
+        // stream that the replication stream identity rule (D18) forbids.
         if is_primary && now.child_count != before.child_count {
             poll_now.notify_one();
         }
         if !now.is_listening || now.child_count > before.child_count || due <= Instant::now() {
             return;
         }
-        // A smart shutdown looks like a rest from outside. It cannot begin unless the postmaster has run.
+        // In `/proc`, a smart shutdown looks like an idle server. A shutdown can only have begun if
+        // the postmaster has run, so check only then.
         let turns = context_switch_count(pid);
         let has_run = std::mem::replace(&mut turned, turns) != turns;
         if has_run && timeout(LOGIN_PROBE_TIMEOUT, engine.is_stopping()).await.unwrap_or(true) {
             return;
         }
     }
-    // A standby that wakes may be about to be promoted.
+    // Delay the login: a standby that leaves idle polling may be about to be promoted.
     if !is_primary {
         tokio::time::sleep(each).await;
     }
 }
 
-/// Logs in at the agent's short interval on a primary, unless the agent rests: only this sense notices a
-/// frozen server.
+/// Probes the server with logins until the agent exits. A primary is probed at the agent's short
+/// poll interval, except during idle polling, because only this probe detects a frozen server.
 pub async fn probe_logins(
     engine: Arc<dyn Probes>,
     guard: FencerHandle,
@@ -241,7 +251,7 @@ pub async fn probe_logins(
                 }));
                 tell(TaskReport::Probed(Ok(login.took)));
             }
-            // The server was not asked at all: what was known of it stays.
+            // The attempt never reached the server, so keep the last known state.
             Err(error) if is_local_resource_error(&error) => {
                 (is_scarce, hurries) = (true, true);
                 if !was_scarce {
@@ -252,14 +262,14 @@ pub async fn probe_logins(
                     );
                 }
             }
-            // A server that refuses a login lives: another primary would refuse it as well.
+            // A server that refuses a login is alive, and a new primary would refuse the login too.
             Err(error) if error.login_rejection().is_some() => {
                 refusal(&error).map(TaskReport::Felt).into_iter().for_each(tell);
                 tell(TaskReport::Probed(Ok(begun.elapsed())));
             }
             Err(error) => {
                 hurries = true;
-                // Only a connection that has reached the postmaster makes it run.
+                // The postmaster only runs if a connection has reached it.
                 let is_server_active = context_switch_count(pid) > pulse.context_switches
                     || pulse.oldest_attempt_at.is_none();
                 let attempt_duration = begun.elapsed().min(LOGIN_PROBE_TIMEOUT);
@@ -275,8 +285,7 @@ pub async fn probe_logins(
         } else {
             ticker.last_tick_within(interval * STANDBY_INTERVAL_FACTOR)
         };
-        // An instance that becomes primary is looked at soon, but not while its clients wait for the
-        // promotion.
+        // Probe a new primary soon, but not while its clients are waiting for the promotion.
         tokio::select! {
             () = watch_while_idle(engine.as_ref(), &ticker, pid, &mut glanced, &poll_now, hurries), if rests => {}
             () = tokio::time::sleep_until(next), if !rests => glanced = None,

@@ -1,4 +1,4 @@
-//! The log lines for the decisions and findings of the machine.
+//! Writes the log lines for the decisions and findings of the agent's state machine.
 
 use regent_core::agent::machine::{AgentNotice, ServerEnd};
 use regent_core::drill::DrillFault;
@@ -134,7 +134,8 @@ pub(crate) fn log(notice: AgentNotice) {
     }
 }
 
-/// A clone and a declared delay are ordinary work, so they are no warnings.
+/// Logs that a condition was raised or cleared. A clone and a declared replay delay are normal, so
+/// they are not warnings.
 fn log_condition(condition: ConditionKind, why: Option<String>) {
     match (condition, why) {
         (_, None) => {

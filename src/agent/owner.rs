@@ -1,7 +1,9 @@
-//! The instance to which a `state_dir` belongs.
+//! Records which instance owns a `state_dir`, and refuses to start the agent of another instance
+//! there.
 //!
-//! A fencer obeys the newest agent (F5). So a second service's agent with the same directory would take the
-//! first one's PostgreSQL over, and overwrite its promises.
+//! Under the fencer access control rule (F5), a fencer obeys the newest agent. A second service's
+//! agent in the same directory would therefore take over the first one's PostgreSQL, and overwrite
+//! its durable promises.
 
 use regent_engine::DiskError;
 use regent_files::AtomicWrite;
@@ -9,7 +11,8 @@ use regent_files::AtomicWrite;
 use crate::config::HostConfig;
 use crate::pod_fencer::FencerMode;
 
-/// In `state_dir`: a line with `service/instance`, and one with the data directory.
+/// Name of the owner file in `state_dir`. It has one line with `service/instance`, and one with the
+/// data directory.
 const FILE: &str = "owner";
 
 fn owner_lines(HostConfig { config, data_dir, .. }: &HostConfig) -> (String, String) {
@@ -17,11 +20,11 @@ fn owner_lines(HostConfig { config, data_dir, .. }: &HostConfig) -> (String, Str
     (name, data_dir.display().to_string())
 }
 
-/// Fails if the directory is another instance's. An instance may move its data. It may also get another name,
-/// as a copy of a volume does.
+/// Fails if `state_dir` belongs to another instance. Either the name or the data directory must
+/// match, because an instance may move its data, or be renamed as a copied volume is.
 pub(crate) fn check(host: &HostConfig) -> Result<(), DiskError> {
     let dir = &host.config.state_dir;
-    // The notebook reports a directory that cannot be read.
+    // Ignore read errors here: opening the agent state file reports an unreadable directory.
     let text = std::fs::read_to_string(dir.join(FILE)).unwrap_or_default();
     let Some((owner, its_data)) = text.trim_end().split_once('\n') else { return Ok(()) };
     let (name, data) = owner_lines(host);
@@ -34,7 +37,8 @@ pub(crate) fn check(host: &HostConfig) -> Result<(), DiskError> {
     )))
 }
 
-/// Records the owner. A full disk must not keep the agent from starting.
+/// Writes the owner file. A failure is only logged, because a full disk must not prevent the agent
+/// from starting.
 pub(crate) fn record(host: &HostConfig) {
     let (path, (name, data)) = (host.config.state_dir.join(FILE), owner_lines(host));
     let text = format!("{name}\n{data}\n");
@@ -50,8 +54,9 @@ pub(crate) fn record(host: &HostConfig) {
     }
 }
 
-/// Names this host and the `state_dir` on it (K8). A copy of the directory has another name elsewhere. All
-/// containers of an image may have one machine id, so a container gets no name.
+/// Returns a hash that identifies this host and its `state_dir`, for the witness fencing rule (K8).
+/// A copy of the directory elsewhere gets a different hash. Returns `None` in a container, because
+/// all containers of an image may share one machine id.
 pub(crate) fn host_identity(HostConfig { config, .. }: &HostConfig) -> Option<u64> {
     let id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let id = Some(id.trim()).filter(|id| id.len() == 32).map(str::to_owned);

@@ -1,7 +1,7 @@
 //! `regent agent --container`: the first process of a container, which keeps an agent running.
 //!
-//! A kubelet restarts a container after 10 s or more, and a lease lasts 3 s. So this parent restarts the
-//! agent itself. It never talks to the nodes, the fencer or PostgreSQL.
+//! A kubelet takes 10 s or more to restart a container, but a lease lasts 3 s, so this parent
+//! process restarts the agent itself. It never talks to the coordinators, the fencer or PostgreSQL.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,38 +14,41 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at the program and the configuration.
+/// Interval between checks for a changed binary or configuration.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two checks of files that the check refuses.
+/// Delay before `--check` is run again after the new binary or configuration has failed it.
 const CHECK_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// An agent that exits sooner has failed to start.
+/// An agent that exits sooner than this counts as a failed start.
 const MIN_UPTIME: Duration = Duration::from_secs(2);
-/// Each failed start in a row adds this to the pause.
+/// Each consecutive failed start adds this much to the restart delay.
 const RESTART_DELAY_STEP: Duration = Duration::from_millis(100);
-/// After so many failed starts, which take about 10 s, the container exits and so shows the failure.
+/// After this many failed starts, which take about 10 s, the container exits to make the failure
+/// visible.
 const MAX_FAILED_STARTS: u32 = 15;
 
-/// The agent to run.
+/// Runs the agent as a child process, and restarts it when it exits or its files change.
 #[derive(Clone, Debug)]
 pub struct AgentSupervisor {
-    /// The program. A new file under this name is an upgrade.
+    /// Path of the agent binary. Replacing the file triggers an upgrade.
     pub program: PathBuf,
     /// The agent's arguments.
     pub args: Vec<OsString>,
-    /// The configuration that the arguments name.
+    /// Path of the configuration file that `args` refers to.
     pub config: PathBuf,
 }
 
-/// The inode and the time of the program, and the content of the configuration.
+/// The inode and modification time of the binary, and the content of the configuration. `None` if
+/// either file is unreadable.
 type FileFingerprint = Option<(u64, i64, Vec<u8>)>;
 
-/// The facts of an agent's exit.
+/// The circumstances of an agent's exit, which determine whether it is restarted.
 #[derive(Clone, Copy, Debug, Default)]
 struct AgentExit {
     is_success: bool,
-    /// The container stops.
+    /// True if the container is stopping.
     is_container_stopping: bool,
-    /// The agent exited for an upgrade, or SIGUSR1 came before its handler. PostgreSQL may still run.
+    /// True if the agent exited for an upgrade, or SIGUSR1 arrived before its handler was
+    /// installed. PostgreSQL may still be running.
     is_interrupted: bool,
     failed_start_count: u32,
 }
@@ -66,25 +69,26 @@ fn action_after_exit(exit: AgentExit) -> ExitAction {
     }
 }
 
-/// One process of the agent. Only this parent reaps it, so its pid names no other process.
+/// A running agent process. Only this parent reaps it, so its pid cannot be reused unnoticed.
 struct AgentProcess {
     pid: Pid,
     started_at: Instant,
     fingerprint: FileFingerprint,
-    /// The running `--check`, and the files that it judges.
+    /// The pid of the running `--check`, and the fingerprint of the files that it validates.
     check: Option<(Pid, FileFingerprint)>,
     next_check_at: Instant,
     is_replaced: bool,
 }
 
 impl AgentSupervisor {
-    /// Runs agents until the container stops. Returns whether the last one has ended in order.
+    /// Runs the agent, restarting it as needed, until the container stops. Returns true if the last
+    /// agent exited successfully.
     ///
     /// # Errors
-    /// The program cannot be started, or signals cannot be handled.
+    /// The binary cannot be started, or the signal handlers cannot be installed.
     pub async fn run(&self) -> io::Result<bool> {
         let mut exits = signal(SignalKind::child())?;
-        // An image chooses its stop signal, and images of PostgreSQL use all three.
+        // A container image chooses its stop signal, and PostgreSQL images use all three of these.
         let mut term = signal(SignalKind::terminate())?;
         let mut int = signal(SignalKind::interrupt())?;
         let mut quit = signal(SignalKind::quit())?;
@@ -100,7 +104,8 @@ impl AgentSupervisor {
             };
             let Some(status) = self.reap(&mut child, is_container_stopping) else {
                 if is_container_stopping {
-                    // The signal is repeated, because an agent that has restarted does not know of it.
+                    // Send the signal on every iteration, because a restarted agent has not
+                    // received it.
                     kill_process(child.pid, Signal::USR1)?;
                 } else {
                     self.check_changed_files(&mut child);
@@ -130,7 +135,8 @@ impl AgentSupervisor {
         }
     }
 
-    /// Reaps all children, also orphans. Returns the status of the agent, if it has exited.
+    /// Reaps all exited children, including orphans. Returns the agent's exit status if it has
+    /// exited.
     fn reap(
         &self,
         child: &mut AgentProcess,

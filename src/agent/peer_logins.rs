@@ -1,7 +1,8 @@
-//! Tries the logins that only a role change would need: to each other instance, as this one would follow it.
+//! Periodically tests the logins that this instance would need to replicate from each other
+//! instance after a role change.
 //!
-//! Open sessions outlive a new certificate, a changed password and a new firewall rule. So without these
-//! trials, such a change shows only in the next failover.
+//! Open sessions survive a new certificate, a changed password or a new firewall rule. Without
+//! these tests, such a change would only show during the next failover.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,22 +17,24 @@ use tokio::time::Instant;
 use crate::report::TaskReport;
 use crate::ticker::Ticker;
 
-/// Between two looks at the files. A trial that has failed is repeated at each look.
+/// Interval between checks of the certificate and password files. A failed test login is repeated
+/// at each check.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Between two trials while all is well.
+/// Interval between test logins while they all succeed.
 const TEST_INTERVAL: Duration = Duration::from_secs(180);
-/// The other hosts get their files at about the same time, and need a moment to load them. So a change of a
-/// file causes a trial at each look for this long.
+/// After a file changes, the logins are tested at every check for this long. The other hosts get
+/// their files at about the same time, and need a moment to load them.
 const RETEST_WINDOW: Duration = Duration::from_secs(20);
 
-/// The other instances; `None`: the server does not run.
+/// The other instances and their addresses. `None` while the local server is not running.
 pub(crate) type PeerAddresses = Option<Vec<(InstanceName, SourceServer)>>;
 
 fn modification_times(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
     files.iter().map(|file| file.metadata().and_then(|it| it.modified()).ok()).collect()
 }
 
-/// Tries while the agent runs. `files` are the certificates and the passwords of those logins.
+/// Tests the logins for as long as the agent runs. `files` are the certificate and password files
+/// that the logins use.
 pub(crate) async fn run(
     engine: Arc<dyn Probes>,
     files: Vec<PathBuf>,
@@ -64,7 +67,8 @@ pub(crate) async fn run(
             found.extend(engine.try_peer(peer).await.map(|fault| (name.clone(), fault)));
         }
         let before = std::mem::replace(&mut faults, found);
-        // One failure may be the moment in which a peer loads its files.
+        // Report only peers that fail twice in a row, because one failure may occur while a peer
+        // reloads its files.
         let lasting =
             || faults.iter().filter(|(name, _)| before.iter().any(|(was, _)| was == name));
         for (kind, is_silent) in

@@ -1,7 +1,9 @@
-//! What this host sees of the other instances by trying to reach them: a connection to the
-//! database's port, opened, answered and closed. Evidence for the verdict about a silent primary.
+//! Probes whether this host can reach the other instances, by opening a connection to their
+//! database port, waiting for an answer and closing it. The Raft leader uses the results to decide
+//! whether a silent primary has failed.
 //!
-//! A resting agent pings over an open session instead, and reports a late answer at once (protocol.md Q2).
+//! During idle polling the agent pings over a persistent session instead, and reports a late answer
+//! at once, as the immediate fault reporting rule (Q2) requires.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,11 +22,11 @@ use tokio::time::{timeout, timeout_at};
 use crate::server::PeerProber;
 use crate::ticker::{Ticker, duration};
 
-/// An address that does not answer within this is not there.
+/// A peer that does not answer within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// The time that the login for pings may take, and the pause after one that has failed.
+/// Timeout for opening the ping session, and also the retry delay after a failure.
 const PING_LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The session for pings is replaced after this time, so that it cannot hide a changed password.
+/// The ping session is replaced after this time, so that it cannot hide a changed password.
 const PING_SESSION_MAX_AGE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
@@ -35,7 +37,7 @@ struct PeerProbeResult {
 }
 
 impl PeerProbeResult {
-    /// Whether the newest attempt was answered, and whether it was refused.
+    /// Returns whether the latest probe was answered, and whether it was refused.
     fn latest_outcome(&self) -> (bool, bool) {
         (self.answered_at.is_some_and(|at| at >= self.tried_at), self.refused)
     }
@@ -45,18 +47,18 @@ fn elapsed_ms(since: Instant) -> u64 {
     crate::local::millis(since.elapsed())
 }
 
-/// The neighbours, each tried by a task of its own.
+/// Runs one probe task per peer instance, and keeps the latest results.
 #[derive(Debug, Default)]
 pub struct PeerProbes {
     results: Arc<Mutex<BTreeMap<InstanceName, PeerProbeResult>>>,
     tasks: BTreeMap<InstanceName, (String, JoinHandle<()>)>,
     probe_now: Arc<Notify>,
-    /// Some host began or ceased to answer, or to refuse connections.
+    /// Notified when a peer starts or stops answering, or refusing connections.
     changed: Arc<Notify>,
 }
 
 impl PeerProbes {
-    /// Looks at these from now on, at each beat.
+    /// Sets the peers to probe at each tick, starting and stopping probe tasks as needed.
     pub(crate) fn set_peers(
         &mut self,
         engine: &Arc<dyn PeerProber>,
@@ -89,23 +91,23 @@ impl PeerProbes {
         }
     }
 
-    /// Looks at all of them at once: something has happened to one.
+    /// Probes all peers immediately, because one of them may have failed.
     pub fn probe_now(&self) {
         self.probe_now.notify_waiters();
     }
 
-    /// Returns when a host has begun or ceased to answer, or to refuse.
-    /// The leader needs such news when it judges the silence of an instance.
+    /// Waits until a peer starts or stops answering, or refusing connections. The Raft leader needs
+    /// to know of such a change when an instance goes silent.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// The age of a neighbour's last answer.
+    /// Milliseconds since the peer last answered. `None` if it has never answered.
     pub fn answered_ms(&self, instance: &InstanceName) -> Option<u64> {
         self.results.lock().get(instance)?.answered_at.map(elapsed_ms)
     }
 
-    /// What is seen now.
+    /// Returns the latest probe result for each peer.
     pub fn latest_results(&self) -> Vec<PeerReachability> {
         let seen = self.results.lock();
         seen.iter()
@@ -127,7 +129,7 @@ impl Drop for PeerProbes {
     }
 }
 
-/// The session for pings, which is open only while the agent rests.
+/// The persistent session for pinging a peer. It is open only during idle polling.
 #[derive(Default)]
 struct PingSession {
     session: Option<Box<dyn Ping>>,
@@ -174,7 +176,8 @@ async fn probe_peer(
     hurry: Arc<Notify>,
     news: Arc<Notify>,
 ) {
-    // Two agents begin to look at a new primary while it is being promoted, and each look costs it a process.
+    // Delay the first probe. Two agents start to probe a new primary while it is being promoted,
+    // and each probe makes it fork a backend.
     let _ = tokio::time::timeout(ticker.busy_interval(), hurry.notified()).await;
     let record = |tried_at, has_answered: bool, refused| {
         let last = seen.lock().get(&name).cloned();
@@ -217,7 +220,7 @@ async fn probe_peer(
         };
         match timeout(PROBE_TIMEOUT, answer).await {
             Ok(Some(Ok(()))) => record(tried_at, true, false),
-            // Then nothing was seen, which says nothing of the neighbour.
+            // This host could not send the probe, which says nothing about the peer.
             Ok(None) => {}
             Ok(Some(Err(error))) => {
                 record(tried_at, false, error.kind() == ErrorKind::ConnectionRefused)

@@ -1,5 +1,5 @@
-//! A fencer that is process 1 of another container (ADR 0039). The agent attaches to it, and never launches
-//! one.
+//! Connects the agent to a fencer that runs as process 1 of another container in the same pod (ADR
+//! 0039). In this mode the agent never launches a fencer.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,7 +15,7 @@ use crate::fencer_timeout::FencerRequestTracker;
 use crate::guard::{FencerHandle, FencerHandleOptions, GuardError, kill_unresponsive_fencer};
 use crate::report::TaskReport;
 
-/// The containers of a pod start in any order.
+/// How long to wait for the fencer's container, because the containers of a pod start in any order.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const ATTACH_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -23,14 +23,15 @@ const ATTACH_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FencerMode {
-    /// The agent launches one if none runs.
+    /// The agent launches a fencer if none is running.
     #[default]
     Launch,
     /// Another container of the pod runs `regent fencer container`.
     Container,
 }
 
-/// Waits for the fencer, and makes its container's `/proc` the one in which the server is looked up.
+/// Waits for the fencer and attaches to it. From then on, the server's processes are looked up in
+/// the `/proc` of the fencer's container.
 pub(crate) fn attach(
     options: &FencerHandleOptions,
     silence: &FencerRequestTracker,
@@ -49,7 +50,7 @@ pub(crate) fn attach(
         Err(FencerClientError::Silent(_)) => return Err(kill_unresponsive_fencer(&mut fencer)),
         status => status?.now,
     };
-    // Deadlines are absolute, and a time namespace could shift them.
+    // Deadlines are absolute times, so refuse a container whose time namespace shifts the clock.
     if !(asked.boottime_us..=clock::now().boottime_us).contains(&answered.boottime_us) {
         return Err(
             FencerClientError::Strange("its container uses a different clock".to_owned()).into()
@@ -64,15 +65,17 @@ pub(crate) fn attach(
     Ok(fencer)
 }
 
-/// The condition of a container without a kernel deadline. The operator knows it by its first words.
+/// Returns the condition to report if the fencer's container cannot guarantee a kill at the
+/// deadline. The Kubernetes operator recognises the condition by its prefix.
 pub(crate) fn weak_fencer_condition(guard: &FencerHandle) -> Option<TaskReport> {
     guard.namespace().0?;
     let Containment::Weak { reason } = guard.status().protection else { return None };
     Some(TaskReport::Condition(ConditionKind::Other, Some(format!("{WEAK_FENCER_PREFIX}{reason}"))))
 }
 
-/// The PID namespace of [`regent_engine::procfs`]: the agent's own, or that of the fencer's container. Each
-/// system call with a pid of the server goes through this type. Its calls may block for a second.
+/// The PID namespace in which [`regent_engine::procfs`] resolves pids: the agent's own, or that of
+/// the fencer's container. Every system call that takes a server pid goes through this type, and
+/// may block for a second.
 #[derive(Clone, Debug, Default)]
 pub struct PidNamespace(pub(crate) Option<FencerContainer>);
 

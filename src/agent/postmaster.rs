@@ -1,23 +1,25 @@
-//! What `/proc` shows of the postmaster. Unlike a login, a look there starts no process and writes no log.
+//! Reads the postmaster's state from `/proc`. Unlike a login, this forks no backend and writes
+//! nothing to the server log.
 
 use std::fs::read_to_string;
 
 use regent_engine::procfs;
 
-/// One look.
+/// The postmaster's state at one moment, as `/proc` shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PostmasterSnapshot {
-    /// The postmaster waits for connections. A frozen one does not, nor one that waits for a disk or a pipe.
+    /// True if the postmaster is waiting for connections. False if it is frozen, or blocked on a
+    /// disk or a pipe.
     pub is_listening: bool,
-    /// Each login that hangs leaves one more child.
+    /// Number of child processes. Each hanging login adds one.
     pub child_count: usize,
 }
 
-/// `None`: `/proc` does not show the process.
+/// Reads the postmaster's current state. Returns `None` if `/proc` does not show the process.
 pub(crate) fn inspect_postmaster(pid: i32) -> Option<PostmasterSnapshot> {
     let place = read_to_string(procfs::path(pid, "wchan")).unwrap_or_default();
     let is_listening = match place.trim() {
-        // The process runs, or the kernel does not name the function in which it sleeps.
+        // The process is running, or the kernel does not reveal the function in which it sleeps.
         "" | "0" => {
             let stat = read_to_string(procfs::path(pid, "stat")).ok()?;
             stat.rsplit_once(") ")?.1.starts_with('S')

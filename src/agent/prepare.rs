@@ -1,8 +1,8 @@
-//! What a primary does for an announced switchover: it writes out what a stop would have to write,
-//! while it serves.
+//! Prepares a primary for an announced switchover by running checkpoints while it still serves
+//! clients, so that the shutdown has little left to write.
 //!
-//! The checkpoint must never keep the agent from anything, so it runs beside the steps. An agent
-//! that gets another order meanwhile, or loses its right, acts on that at once.
+//! The checkpoints run in their own task, so that the agent can react immediately if its desired
+//! role changes or its lease expires.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,16 +13,19 @@ use tokio::sync::{mpsc, watch};
 
 use crate::report::TaskReport;
 
-/// Bound on one checkpoint; the leader has given the switchover up by then.
+/// Timeout of one checkpoint. By then the Raft leader has aborted the switchover.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
-/// What was written meanwhile is a checkpoint more, unless the last one was as short as this.
+/// If a checkpoint takes longer than this, another one follows to write the pages that were dirtied
+/// meanwhile.
 const SHORT_CHECKPOINT: Duration = Duration::from_millis(500);
-/// A primary that is written to faster than its disk takes it has no short one.
+/// Limit on consecutive checkpoints, because none is ever short on a primary whose writes outrun
+/// its disk.
 const MAX_CHECKPOINTS: usize = 3;
-/// After one that failed.
+/// Delay before a failed checkpoint is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Checkpoints for each switchover that is announced. With a backup program, it also looks at the `archive`.
+/// Runs checkpoints for each announced switchover. If a backup program is configured, it first
+/// reports new timelines in the `archive`.
 pub async fn prepare_switchovers(
     engine: Arc<dyn Engine>,
     archive: Option<Arc<dyn Archiver>>,

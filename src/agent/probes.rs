@@ -1,5 +1,6 @@
-//! What the agent feels without being asked, each in a task of its own: facts of the server,
-//! own synchronous commits, sessions of clients. A hung server holds up these, never the loop.
+//! Background probes of the local server: its replication state, test commits, test writes to the
+//! WAL disk, and client sessions. Each probe runs in its own task, so a hung server never blocks
+//! the agent's main loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::guard::FencerHandle;
 use crate::report::TaskReport;
 use crate::ticker::{Ticker, duration};
 
-/// Keeps the measurements that a report carries.
+/// Copies the measurement in `report`, if it has one, into `gauges`.
 pub fn update_gauges(gauges: &mut InstanceGauges, report: &TaskReport) {
     match *report {
         TaskReport::Canary(begun, _, has_returned) => {
@@ -36,11 +37,12 @@ pub fn update_gauges(gauges: &mut InstanceGauges, report: &TaskReport) {
     }
 }
 
-/// The engine's facts: before each report, and whenever a look is asked for. `pauses` says whether replay may
-/// be paused.
+/// Queries the server's state before each report, and on request. Publishes on `pauses` whether WAL
+/// replay may be paused.
 ///
-/// A standby is the first to notice that its primary is gone, by the end of its walreceiver. While that
-/// streams, the kernel tells of its end. At all other times a standby is looked at more often.
+/// A standby is the first to notice that its primary is gone, because its walreceiver exits. While
+/// the walreceiver streams, the kernel notifies the agent of that exit. At all other times the
+/// standby is polled more often.
 pub async fn observe(
     engine: Arc<dyn DatabaseCapabilities>,
     guard: FencerHandle,
@@ -50,7 +52,8 @@ pub async fn observe(
     reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     const SESSION_SCAN_TIMEOUT: Duration = Duration::from_millis(500);
-    /// Looks in a row, unasked and at a stream that flows, before the kernel takes over.
+    /// Number of consecutive routine polls that must show a streaming walreceiver before the agent
+    /// relies on the kernel to report its exit.
     const STABLE_AFTER_POLLS: u64 = 20;
     let fast = Duration::from_millis(10);
     let standby = ticker.busy_interval().min(Duration::from_millis(50));
@@ -75,7 +78,7 @@ pub async fn observe(
             }
             Some(_) => {}
         }
-        // A server that comes up is looked at often: each moment counts.
+        // Poll a starting server often, because a failover may be waiting for it.
         next = match &seen {
             Err(_) => Instant::now() + fast,
             Ok(seen) if seen.in_recovery && end.is_none() => Instant::now() + standby,
@@ -92,8 +95,8 @@ pub async fn observe(
     }
 }
 
-/// Makes commits of the agent's own while there is a set to certify. If one does not return, the
-/// agent reports what the server says that it waits for.
+/// Runs synchronous test commits while there is a set of synchronous standbys to confirm. If a
+/// commit hangs, reports what the server says it is waiting for.
 pub async fn run_test_commits(
     engine: Arc<dyn DatabaseCapabilities>,
     ticker: Ticker,
@@ -103,7 +106,8 @@ pub async fn run_test_commits(
 ) {
     const STANDBY_WRITE_INTERVAL: Duration = Duration::from_millis(300);
     const SESSION_SCAN_TIMEOUT: Duration = Duration::from_secs(5);
-    // The first of those in a row that did not return: a commit that timed out goes on waiting.
+    // Start time of the first of consecutive unfinished commits. A commit that timed out is still
+    // waiting in the server.
     let mut oldest = None;
     loop {
         let set = *requested.borrow_and_update();
@@ -134,7 +138,7 @@ pub async fn run_test_commits(
                 return;
             }
         }
-        // A set that changed meanwhile is not the one it returned under.
+        // If the set of synchronous standbys changed during the commit, the commit confirms no set.
         let set = set.filter(|_| *requested.borrow() == set);
         if reports.send(TaskReport::Canary(begun, set, outcome.is_ok())).is_err() {
             return;
@@ -156,7 +160,8 @@ pub async fn run_test_commits(
     }
 }
 
-/// Makes commits that wait for no standby, while they are wanted. Their flushes are certificates (K7).
+/// Runs asynchronous commits while they are requested. When all witness standbys have flushed such
+/// a commit, it counts as a quorum confirmation under the witness confirmation rule (K7).
 pub async fn run_async_commits(
     engine: Arc<dyn DatabaseCapabilities>,
     mut requested: watch::Receiver<bool>,
@@ -166,7 +171,7 @@ pub async fn run_async_commits(
     const SESSION_SCAN_TIMEOUT: Duration = Duration::from_secs(2);
     while requested.wait_for(|it| *it).await.is_ok() {
         let begun = regent_fencer::clock::now();
-        // Other probes tell of a server that cannot commit.
+        // Ignore failures, because other probes report a server that cannot commit.
         if engine.commit_locally(SESSION_SCAN_TIMEOUT).await.is_ok()
             && reports.send(TaskReport::Nudged(begun)).is_err()
         {
@@ -176,15 +181,15 @@ pub async fn run_async_commits(
     }
 }
 
-/// Reports again and again what a commit waits for that began at `since`. Ends when the agent stops
-/// listening to `reports`.
+/// Repeatedly reports what the commit that began at `since` is waiting for. Returns when the agent
+/// stops reading `reports`.
 async fn report_commit_wait(
     engine: &dyn DatabaseCapabilities,
     since: ClockReading,
     suspect: &Notify,
     reports: &mpsc::UnboundedSender<TaskReport>,
 ) {
-    // A commit on a sound disk with standbys in another zone takes some ten.
+    // A commit takes tens of milliseconds on a healthy disk with standbys in another zone.
     const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(200);
     const SESSION_SCAN_TIMEOUT: Duration = Duration::from_millis(300);
     loop {
@@ -192,7 +197,7 @@ async fn report_commit_wait(
         suspect.notify_one();
         let cause = match engine.waits(SESSION_SCAN_TIMEOUT).await {
             Ok(Some(cause)) => cause,
-            // It has no session yet, or the server does not answer either.
+            // The commit has no session yet, or the server does not answer this query either.
             Ok(None) | Err(_) => CommitWaitCause::Unknown,
         };
         if reports.send(TaskReport::Felt(HealthProbeResult::Waits(since, cause))).is_err() {
@@ -201,8 +206,9 @@ async fn report_commit_wait(
     }
 }
 
-/// Small writes to the disk of the WAL, while the server runs: now and then, and at once when another
-/// sense is in doubt. A primary writes at each beat, because its test commits may be seldom.
+/// Makes small test writes to the WAL disk while the server runs: periodically, and immediately
+/// when another probe is slow. A primary writes at every tick, because its test commits may be
+/// infrequent.
 pub async fn probe_wal_disk(
     engine: Arc<dyn DatabaseCapabilities>,
     guard: FencerHandle,
@@ -240,7 +246,8 @@ pub async fn probe_wal_disk(
                 Err(_) => {}
             }
         };
-        // One that fails says nothing of its time; a server that cannot write says so itself.
+        // A failed write says nothing about disk latency, and a server that cannot write reports
+        // that itself.
         let free_bytes = written.unwrap_or(u64::MAX);
         if reports.send(TaskReport::Felt(HealthProbeResult::Written(free_bytes))).is_err() {
             return;
@@ -248,7 +255,8 @@ pub async fn probe_wal_disk(
     }
 }
 
-/// Sessions of clients whose commits wait for less than they should, while there are such commits.
+/// Reports client sessions that lower `synchronous_commit`, while this instance runs with a set of
+/// synchronous standbys.
 pub async fn scan_sessions(
     engine: Arc<dyn DatabaseCapabilities>,
     guard: FencerHandle,
@@ -265,7 +273,7 @@ pub async fn scan_sessions(
             continue;
         }
         let scan_result = engine.lowered(guard.postmaster_pid().await, SESSION_SCAN_TIMEOUT).await;
-        // A server that does not answer is told of by others.
+        // Ignore failures, because other probes report an unresponsive server.
         if let Ok(lowered) = scan_result
             && reports.send(TaskReport::Sessions(lowered)).is_err()
         {

@@ -1,20 +1,20 @@
-//! Refusals of this agent's start, counted so that the log does not repeat them.
+//! Counts how often the coordinators have refused this agent's start, and rate-limits the log lines
+//! about it.
 
 use std::time::{Duration, Instant};
 
-/// A refusal that lasts is told at once, then once in this time.
+/// A refusal is logged immediately, and then at this interval while its reason stays the same.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Refusals of one start in a row.
+/// Consecutive refusals of this agent's start.
 #[derive(Debug, Default)]
 pub struct StartRefusals {
-    /// How many.
     pub count: u64,
     last_logged: Option<(String, Instant)>,
 }
 
 impl StartRefusals {
-    /// Counts one more; whether people have to be told of it again.
+    /// Counts a refusal, and returns true if it should be logged.
     pub fn record_and_should_log(&mut self, why: &str) -> bool {
         self.count += 1;
         let known = self

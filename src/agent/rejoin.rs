@@ -1,4 +1,5 @@
-//! Steps that bring this instance's data in line with the primary's: compare and rewind.
+//! The agent steps that reconcile this instance's data with the primary's: comparing timeline
+//! histories, and running pg_rewind.
 
 use regent_core::agent::StepResult;
 use regent_core::id::InstanceName;
@@ -9,8 +10,8 @@ use crate::local::discovery_to_core;
 use crate::step_error::{StepError, failed};
 use crate::steps::{QUICK_STEP_TIMEOUT, StepExecutor};
 
-/// The data directory is of another cluster, so it is no instance's copy. The agent neither starts
-/// nor rewinds nor replaces it.
+/// Builds the error for a data directory that belongs to a different PostgreSQL cluster. The agent
+/// does not start, rewind or replace such a directory.
 fn other_cluster_error(
     action: &'static str,
     of: &InstanceName,
@@ -25,11 +26,13 @@ fn other_cluster_error(
     StepError { action, reason }
 }
 
-/// A former primary archives its last segments for so long before it rejoins. Commits may wait for it.
+/// How long a former primary may spend archiving its last WAL segments before it rejoins. It is
+/// limited because commits may be waiting for this standby.
 const FINAL_ARCHIVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl StepExecutor {
-    /// A standby ends when it replays a new tablespace for which this host has no directory.
+    /// Creates the directories for the upstream server's tablespaces, because a standby exits when
+    /// it replays a tablespace that has no local directory.
     pub(crate) async fn make_tablespaces(&self, upstream: &InstanceName) {
         let Ok(source) = self.source(upstream) else { return };
         match self.engine.make_tablespaces(&source, QUICK_STEP_TIMEOUT).await {
@@ -45,7 +48,8 @@ impl StepExecutor {
         }
     }
 
-    /// A refusal is an answer too, so this step does not fail.
+    /// Checks whether the upstream server responds as a primary, and if so updates this standby's
+    /// replication settings. Any error counts as "not primary", so this step never fails.
     pub(crate) async fn probe_upstream(&self, name: &InstanceName) -> StepResult {
         let ask = async {
             let source = self.source(name)?;
@@ -110,7 +114,8 @@ impl StepExecutor {
             && matches!(relation, TimelineRelation::Follows | TimelineRelation::Diverged)
         {
             let own = self.engine.wal_end().await.map_err(failed(action))?;
-            // O1: a former primary of the source must not replace a newer copy.
+            // A former external primary must not overwrite a standby that has newer data (external
+            // source selection rule, O1).
             if own.timeline > line.history.timeline {
                 return Err(StepError {
                     action,
@@ -167,7 +172,8 @@ impl StepExecutor {
             Ok(done) => done,
             Err(error) => {
                 let now = self.engine.check().await.map_err(failed(doing))?;
-                // What cannot be rewound now cannot be later either: only a clone helps.
+                // Data that cannot be rewound now cannot be rewound later either, so it must be
+                // cloned.
                 let never = matches!(error, RebuildError::CannotRewind(_));
                 tracing::warn!(error = %failed(doing)(error).reason, "the rewind failed");
                 return Ok(StepResult::NotRebuilt {

@@ -1,4 +1,6 @@
-//! Relays (protocol.md D20): the step of a standby, and the primary's care of the slots.
+//! Cascading replication (rule D20). A relay is a standby from which other standbys stream. This
+//! module switches a standby to its relay, and on the primary advances the replication slots of
+//! such cascaded standbys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::slots::{SlotTopology, format_error_chain};
 use crate::step_error::{StepError, failed};
 use crate::steps::StepExecutor;
 
-/// Each look costs one login to each standby behind a relay.
+/// Interval between slot advances. Each round costs one login to every cascaded standby.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl StepExecutor {
@@ -28,7 +30,7 @@ impl StepExecutor {
     }
 }
 
-/// Runs until the agent ends.
+/// Advances the primary's replication slots for the cascaded standbys, until the agent exits.
 pub async fn advance_cascaded_slots(
     engine: Arc<dyn DatabaseCapabilities>,
     mut slot_input: watch::Receiver<Option<SlotTopology>>,

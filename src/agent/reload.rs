@@ -1,4 +1,5 @@
-//! Sends SIGHUP to the postmaster, but never before it has a handler: until then the signal kills it.
+//! Sends SIGHUP to the postmaster, but only after it has installed its handler, because until then
+//! the signal would kill it.
 
 use std::io;
 use std::time::Duration;
@@ -8,15 +9,17 @@ use regent_fencer::wire::{ServerSignal, SignalTarget};
 
 use crate::guard::FencerHandle;
 
-/// PostgreSQL installs its handlers as soon as its libraries are loaded.
+/// How long to wait for the SIGHUP handler. PostgreSQL installs it as soon as its libraries are
+/// loaded.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// SIGHUP in the signal masks of `/proc/PID/status`.
 const SIGHUP_BIT: u64 = 1;
 
-/// Makes the server read its settings again.
+/// Makes the server reload its configuration.
 pub(crate) async fn send_sighup(guard: &FencerHandle) -> io::Result<()> {
-    // The signal would queue behind a start that is under way, and hit the new process.
+    // Otherwise the signal could queue behind a server start in the fencer, and kill the new
+    // process.
     if guard.status().running.is_none() {
         return Err(io::Error::other("PostgreSQL does not run"));
     }
@@ -26,7 +29,8 @@ pub(crate) async fn send_sighup(guard: &FencerHandle) -> io::Result<()> {
     guard.signal(SignalTarget::Postmaster, ServerSignal::Reload).await.map_err(io::Error::other)
 }
 
-/// An unreadable status holds up no reload: the agent may only lack a file descriptor.
+/// Waits until the process handles SIGHUP. An unreadable `/proc` status does not delay the reload,
+/// because the agent may just be out of file descriptors.
 async fn await_handler(pid: i32) -> io::Result<()> {
     let deadline = tokio::time::Instant::now() + HANDLER_TIMEOUT;
     while has_handler(pid) == Some(false) {

@@ -1,7 +1,8 @@
-//! `regent agent admit`: lets a superuser into a primary that stays closed.
+//! `regent agent admit`: lets a superuser log in to a primary that rejects client connections.
 //!
-//! The command leaves a request in the state directory, and the running agent answers it there. Only the
-//! agent writes the access list: a second writer could put an open list back after the agent has closed it.
+//! The command writes a request file in the state directory, and the running agent writes its
+//! answer there. Only the agent writes the access rules, because a second writer could restore
+//! permissive rules after the agent has locked clients out.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,15 +23,18 @@ use crate::step_error::failed;
 use crate::ticker::Ticker;
 
 const REQUEST_FILE: &str = "admit";
-/// Empty: the role is admitted. Otherwise it says why not.
+/// Name of the answer file. It is empty if the role was admitted, and contains the reason
+/// otherwise.
 const ANSWER_FILE: &str = "admit.answer";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A resting agent whose instance is no closed primary would only refuse the request.
+/// Poll interval during idle polling, unless the instance is a primary that rejects clients. Any
+/// other instance would only refuse the request.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// A forgotten admission ends by itself. Sessions that are open go on.
+/// An admission expires after this time, in case the operator forgets it. Open sessions continue.
 const ADMISSION_TTL: Duration = Duration::from_secs(3_600);
-/// Root may write a request for an agent that is not root. Only these two can enter the directory.
+/// The files are world-readable, because root may write a request for a non-root agent. Only these
+/// two users can enter the directory.
 const WRITE_OPTIONS: AtomicWrite = AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC };
 
 async fn read_and_remove(path: PathBuf) -> Option<String> {
@@ -64,7 +68,8 @@ pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
     Err("the agent does not answer: it is not running, or it runs an older release".to_owned())
 }
 
-/// Answers requests while the agent runs, and ends an admission when the primary opens or loses its role.
+/// Answers admission requests while the agent runs. Revokes an admission when it expires, or when
+/// the instance accepts clients again or stops being the primary.
 pub(crate) async fn serve(
     state_dir: PathBuf,
     (engine, guard): (Arc<dyn ServerSettings>, FencerHandle),
@@ -74,7 +79,8 @@ pub(crate) async fn serve(
 ) {
     let tell =
         |detail| drop(reports.send(TaskReport::Condition(ConditionKind::RepairAdmitted, detail)));
-    // An earlier start of the agent may have left a rule.
+    // Start with an expired admission, to remove any access rule that an earlier agent process left
+    // behind.
     let mut until = Some(Instant::now());
     let mut is_closed = false;
     loop {
@@ -107,7 +113,8 @@ pub(crate) async fn serve(
             (false, false) => Err(format!("this instance is not a primary: it is {run}")),
         };
         if outcome.is_ok() {
-            // The leader makes an audit record of the condition. Without nodes, this line is the only record.
+            // The Raft leader writes an audit record for the condition. If the coordinators are
+            // unreachable, this log line is the only record.
             tracing::warn!(
                 role,
                 "an operator has allowed a superuser to log in on this host while Regent blocks \

@@ -1,4 +1,4 @@
-//! What the tasks beside the agent's loop report to it.
+//! The messages that background tasks send to the agent's main loop.
 
 use std::time::Duration;
 
@@ -11,69 +11,72 @@ use regent_core::time::ClockReading;
 use regent_core::verify::VerifyReport;
 use regent_engine as engine;
 
-/// What the tasks beside the loop report.
+/// A message from a background task to the agent's main loop.
 pub enum TaskReport {
-    /// The logins to the other instances have been tried.
+    /// A round of test logins to the other instances has finished.
     Tried,
-    /// The beginning of the SHA-256 of the loaded bundle of authorities.
+    /// A prefix of the SHA-256 of the loaded CA bundle.
     Bundle(Option<u64>),
-    /// When the agent's own certificate expires.
+    /// The expiry time of the agent's own TLS certificate.
     CertificateEnd(regent_core::time::WallMs),
     /// The size of the data directory.
     DataBytes(Option<u64>),
-    /// Whether the primary has logical slots of which the standbys keep copies.
+    /// Whether the primary has logical slots that are synchronized to the standbys.
     FailoverSlots(bool),
-    /// The database's facts, or why there are none, and when they were asked for.
+    /// The start time and the result of a query of the server's state.
     Seen(ClockReading, Result<Box<engine::ServerObservation>, String>),
-    /// The hosts of an outside primary were probed, or this host can have no copy of it.
+    /// The result of probing an external primary's hosts, or the reason why this host cannot
+    /// replicate from it.
     Source(Result<regent_core::agent::outside::SourceProbeRound, String>),
-    /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
+    /// Whether the last WAL record before this position is a shutdown checkpoint.
     LastRecord(regent_core::role::Position, bool),
-    /// A fresh connection.
+    /// The result of a login probe: its duration, or the failure.
     Probed(Result<Duration, LoginFailure>),
-    /// An own commit: when it was begun, under which set, whether it returned.
+    /// A synchronous test commit: its start time, the revision of the set of synchronous standbys,
+    /// and whether it succeeded.
     Canary(ClockReading, Option<Revision>, bool),
-    /// A commit that waits for no standby has returned. It began then.
+    /// An asynchronous commit that began at this time has completed.
     Nudged(ClockReading),
-    /// What a stop would have to write is written, for this switchover.
+    /// The checkpoints that prepare this switchover have finished.
     Prepared(Revision),
-    /// Sessions of clients whose commits wait for less than they should.
+    /// The client sessions that lower `synchronous_commit`.
     Sessions(engine::LoweredSessionScan),
-    /// A condition began, has another sentence, or is over.
+    /// A condition was raised or its detail changed (`Some`), or it has cleared (`None`).
     Condition(ConditionKind, Option<String>),
-    /// Whether a standby replays nothing more until it is started with higher settings.
+    /// Whether this standby has stopped replaying WAL until it is restarted with higher settings.
     SettingsTooLow(bool),
-    /// Other access rules are declared: the list in use is written anew.
+    /// The declared access rules have changed, so the rules in use must be rewritten.
     AccessChanged,
-    /// Settings that wait for a restart.
+    /// The settings that take effect only after a restart.
     Pending(Vec<engine::PendingRestartSetting>),
-    /// The server could not be told to reload for this work.
+    /// The reload that this maintenance request asked for could not be sent to the server.
     NotReloaded(Revision),
-    /// What logins, own commits and the disk are like: conditions are judged by it.
+    /// An observation about logins, test commits or the disk, from which conditions are derived.
     Felt(HealthProbeResult),
-    /// The loops of a site know something new.
+    /// The tasks that manage this half of an active-active pair have new findings.
     Site,
-    /// The worker of cutovers has something to say.
+    /// The cutover worker has updated its outcome.
     Cutover,
-    /// The worker of verifications has come further.
+    /// The progress or result of a data verification.
     Verified(Box<VerifyReport>),
-    /// The times to which the archive can restore the service; `None`: they are not known here.
+    /// The points in time to which the archive can restore the service. `None` if this instance
+    /// does not know them.
     Restorable(Option<RestorableRanges>),
-    /// A step is over.
+    /// A step has finished, successfully or not.
     Done(StepId, Result<StepResult, String>),
-    /// What lies on disk after a step that was aborted or failed.
+    /// The state of the data directory after a step was aborted or failed.
     Inspected(DataDirContents),
-    /// A result that is in the words of the core already.
+    /// A probe result that already has the state machine's type.
     CoreProbeResult(ProbeOutcome),
 }
 
-/// A fresh connection that was not made.
+/// Describes a login probe that failed or has not completed.
 #[derive(Debug)]
 pub struct LoginFailure {
-    /// Why.
     pub reason: String,
-    /// The server's first process, which makes the others, did something meanwhile.
+    /// True if the server's main process showed activity during the attempt.
     pub is_server_active: bool,
-    /// For how long it was tried; no longer than is usual, for this process may have stood still itself.
+    /// Duration of the attempt. It is capped at the usual timeout, because the agent itself may
+    /// have been stalled.
     pub attempt_duration: Duration,
 }

@@ -1,6 +1,8 @@
-//! Keeps slots from filling the disk of the WAL, as [`regent_core::agent::retention`] decides.
+//! Prevents replication slots from filling the WAL disk, by dropping the slots that
+//! [`regent_core::agent::retention`] selects.
 //!
-//! It is a task of its own, because a checkpoint may take long and the look at the other slots must go on.
+//! This is a separate task, because the checkpoint that frees the WAL may be slow and must not
+//! delay other slot maintenance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +17,20 @@ use crate::report::TaskReport;
 use crate::slots::{SlotTopology, format_error_chain};
 use crate::ticker::Ticker;
 
-/// Between two looks at the disk.
+/// Interval between checks of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while a slot fills it.
+/// Interval between checks while a slot is filling the disk.
 const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Bound on one statement.
 const STATEMENT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The checkpoint goes on after this time, and so do the looks.
+/// How long to wait for a checkpoint. After this time the checks resume while the checkpoint
+/// continues.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
-/// A checkpoint writes some small files, and ends the server if it cannot.
+/// Free space required for a checkpoint, which writes some small files and crashes the server if it
+/// cannot.
 const CHECKPOINT_NEEDS_BYTES: u64 = 1 << 20;
 
-/// Runs until the agent ends. `runs` has a value while the server answers.
+/// Limits the WAL that slots retain, until the agent exits. `runs` is `Some` while the server
+/// responds.
 pub async fn limit_slot_retention(
     engine: Arc<dyn DatabaseCapabilities>,
     ticker: Ticker,

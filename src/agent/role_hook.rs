@@ -1,6 +1,8 @@
-//! The site's program that hears whether this instance takes writes (docs/hooks.md).
+//! Calls the role hook, a user-supplied program that is notified whether this instance accepts
+//! writes (docs/hooks.md).
 //!
-//! It is told what the health checks say. No step of the agent waits for it, and no safety rule rests on it.
+//! The hook gets the same information as the health checks. No step of the agent waits for it, and
+//! no safety rule depends on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +17,15 @@ use crate::config::AgentConfig;
 use crate::status::StatusPage;
 use crate::ticker::{Ticker, duration};
 
-/// A new agent needs a moment to find that its server is the primary. It denies nothing for this long, so
-/// that a restart takes no address away.
+/// A restarted agent needs a moment to find that its server is the primary. It waits this long
+/// before it reports `writes: false`, so that a restart does not make the hook remove a virtual IP
+/// address.
 const STARTUP_GRACE: Duration = Duration::from_secs(2);
-/// Between a call that failed and the next one.
+/// Delay before a failed hook call is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Calls the hook for as long as the agent runs. `changed` tells of each change of the page.
+/// Calls the hook for as long as the agent runs. `changed` is notified whenever the status page
+/// changes.
 pub async fn run(
     config: AgentConfig<()>,
     page: Arc<Mutex<StatusPage>>,
@@ -33,8 +37,8 @@ pub async fn run(
         let reported = page.lock().status_at(regent_fencer::clock::now());
         reported.open && reported.run == "primary"
     };
-    // The right to write also ends by the clock alone.
-    // Timers do not count a suspend, so the beat bounds them.
+    // Permission to write can also expire without any event. Timers do not count time spent
+    // suspended, so wait at most one tick.
     let news = |writes: bool| {
         let (naming, now) = (page.lock().writable_validity, regent_fencer::clock::now());
         let mut at = ticker.next_tick();
@@ -60,7 +64,8 @@ pub async fn run(
     call_on_change(writes, news, call, repeat).await;
 }
 
-/// `news` gets the last value of `writes`, and ends when that may have changed.
+/// Calls the hook whenever the result of `writes` changes. `news` takes the last result, and
+/// completes when the result may have changed.
 async fn call_on_change<News: Future, Call: Future<Output = Result<(), String>>>(
     writes: impl Fn() -> bool,
     news: impl Fn(bool) -> News,
@@ -76,7 +81,8 @@ async fn call_on_change<News: Future, Call: Future<Output = Result<(), String>>>
     let _ = tokio::time::timeout(STARTUP_GRACE, change_from(false)).await;
     loop {
         let now = writes();
-        // A change ends a call that still runs, so an old call never acts after a newer one.
+        // A change aborts a call that is still running, so that an old call never acts after a
+        // newer one.
         tokio::select! {
             () = change_from(now) => {}
             () = call_with_retries(now, &call, repeat.filter(|_| now)) => change_from(now).await,
@@ -84,7 +90,8 @@ async fn call_on_change<News: Future, Call: Future<Output = Result<(), String>>>
     }
 }
 
-/// Calls until a call succeeds. With `repeat` it never ends.
+/// Calls the hook until it succeeds. With `repeat`, keeps calling it at that interval and never
+/// returns.
 async fn call_with_retries<Call: Future<Output = Result<(), String>>>(
     writes: bool,
     call: &impl Fn(bool) -> Call,

@@ -1,5 +1,5 @@
-//! What the port for health checks knows of the service: its instances, as the last instruction and the
-//! last probes have them.
+//! The list of a service's instances that the agent's health check endpoint serves. It is built
+//! from the coordinators' last instruction and the latest peer probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,51 +10,50 @@ use regent_core::spec::InstanceSpec;
 use regent_rpc::convert::agent::Instruction;
 use serde_json::Value;
 
-/// A neighbour that answered within this time is running.
+/// A peer that answered a probe within this time counts as running.
 const PEER_ALIVE_WINDOW_MS: u64 = 5_000;
 
-/// The instances of a service.
+/// The instances of a service, and the tags of this instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
-    /// The service.
+    /// Name of the service.
     pub service: String,
-    /// This instance.
+    /// Name of this instance.
     pub me: String,
-    /// All instances, this one too.
+    /// All instances of the service, including this one.
     pub members: Vec<RosterMember>,
-    /// The tags of this instance that follow from the declaration, under Patroni's names.
+    /// The tags of this instance that are derived from the declaration, named as in Patroni.
     pub tags: Tags,
-    /// The tags of the agent's file. They do not replace those.
+    /// The tags from the agent's configuration file. They cannot override `tags`.
     pub configured_tags: Tags,
-    /// The last instruction.
+    /// The last instruction received from the coordinators.
     pub instruction: Option<Arc<Instruction>>,
 }
 
-/// Values by their names.
+/// Tag values by tag name.
 pub type Tags = BTreeMap<String, String>;
 
-/// One instance.
+/// One instance of the service, as the health check endpoint shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RosterMember {
-    /// Its name.
     pub name: String,
     /// `host:port` for clients.
     pub address: String,
-    /// It is the primary, as far as the nodes have decided.
+    /// True if the coordinators have made this instance the primary.
     pub is_primary: bool,
-    /// Commits may wait for it.
+    /// True if the instance is in the set of synchronous standbys.
     pub is_sync: bool,
-    /// It answered this agent lately.
+    /// True if the instance recently answered this agent's probe.
     pub is_reachable: bool,
 }
 
-/// The names of the other instances.
+/// Returns the names of all declared instances except `me`.
 pub fn peer_names(declared: &[InstanceSpec], me: &InstanceName) -> Vec<String> {
     declared.iter().filter(|one| one.name != *me).map(|one| one.name.to_string()).collect()
 }
 
 impl Roster {
-    /// Takes a new instruction.
+    /// Rebuilds the roster from a new instruction.
     pub fn apply_instruction(&mut self, instruction: &Instruction) {
         let in_set = |name: &InstanceName| {
             instruction.sync_set.as_ref().is_some_and(|set| set.members.contains(name))
@@ -71,12 +70,12 @@ impl Roster {
             (tags_of(instruction, &self.me), Some(Arc::new(instruction.clone())));
     }
 
-    /// Whether the last instruction names a pause.
+    /// True if the service is paused, according to the last instruction.
     pub fn is_paused(&self) -> bool {
         self.instruction.as_ref().is_some_and(|instruction| instruction.paused.is_some())
     }
 
-    /// Takes over what the last probes said of the neighbours.
+    /// Updates each member's reachability from the latest peer probes.
     pub fn apply_probe_results(&mut self, sights: &[PeerReachability]) {
         for member in &mut self.members {
             let seen = sights.iter().find(|sight| sight.instance.as_str() == member.name);
@@ -86,18 +85,18 @@ impl Roster {
         }
     }
 
-    /// Whether this instance has the tag with this value.
+    /// True if this instance has the tag with this value.
     pub fn has_tag(&self, tag: &str, value: &str) -> bool {
         self.tags.get(tag).or(self.configured_tags.get(tag)).is_some_and(|own| own == value)
     }
 
-    /// All tags of this instance.
+    /// Returns all tags of this instance as JSON.
     pub fn tags_json(&self) -> Value {
         tags_to_json(&self.configured_tags.clone().into_iter().chain(self.tags.clone()).collect())
     }
 }
 
-/// The tags of an instance that follow from the declaration.
+/// Derives the Patroni-style tags of an instance from the declaration.
 pub fn tags_of(instruction: &Instruction, name: &str) -> Tags {
     let Some(own) = instruction.spec.instances.iter().find(|one| one.name.as_str() == name) else {
         return Tags::new();
@@ -118,7 +117,7 @@ pub fn tags_of(instruction: &Instruction, name: &str) -> Tags {
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Patroni's tags keep their type: `true`, `100` and `"eu"`.
+/// Converts tags to JSON with the types that Patroni uses, such as `true`, `100` and `"eu"`.
 pub fn tags_to_json(tags: &Tags) -> Value {
     let typed = |text: &str| match (text.parse::<bool>(), text.parse::<u64>()) {
         (Ok(yes), _) => Value::from(yes),

@@ -1,7 +1,8 @@
-//! The shell of the agent's loop: it waits for events, and drives [`Machine`] with them.
+//! The agent's main loop, which waits for events, feeds them to [`AgentMachine`] and carries out
+//! the resulting effects.
 //!
-//! It must never wait in the loop for anything but the notebook's fsync. Whatever may hang, such as a server,
-//! a step or a node, runs beside the loop and reports back.
+//! The loop blocks only for the fsync of the agent state file. Anything that may hang, such as a
+//! query, a step or a call to a coordinator, runs in a background task and reports back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,12 +26,12 @@ use crate::state_file::AgentStateFile;
 use crate::status::StatusPublisher;
 use crate::ticker::Ticker;
 
-/// After this time the orderly stop of a standby, at the shutdown of its host, ends in a kill.
+/// When the host shuts down, a standby that has not stopped cleanly after this time is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// An agent that exits waits at most this long for its fencer to take the last deadline.
+/// How long an exiting agent waits for its fencer to accept the last deadline.
 const FENCER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The machine, and the means to carry out its effects.
+/// The agent's state machine, together with the handles needed to carry out its effects.
 pub(crate) struct Agent {
     pub machine: AgentMachine,
     pub state_file: AgentStateFile,
@@ -39,41 +40,42 @@ pub(crate) struct Agent {
     pub guard: FencerHandle,
     pub peer_probes: PeerProbes,
     pub gauges: regent_core::role::observe::InstanceGauges,
-    /// When the logins to the other instances were tried last.
+    /// When the test logins to the other instances last ran.
     pub peer_logins_tested_at: Option<ClockReading>,
     pub status: StatusPublisher,
     pub ticker: Ticker,
-    /// Asks for a query of the server's state now.
+    /// Requests an immediate query of the server's state.
     pub poll_now: Arc<Notify>,
-    /// A drill keeps the link down until then.
+    /// A drill keeps the agent disconnected from the coordinators until this time.
     pub disconnected_until: watch::Sender<Instant>,
-    /// Tells the link [`Machine::least_ttl_ms`].
+    /// Passes [`AgentMachine::min_session_ttl_ms`] to the task that connects to the coordinators.
     pub least_ttl_ms: watch::Sender<u64>,
     pub link: CoordinatorLink,
     /// The address at which routers ask for this instance's role.
     pub health_check_address: String,
-    /// The task of the last step.
+    /// The task that runs, or ran, the most recent step.
     pub step: Option<JoinHandle<()>>,
-    /// When the machine wants its next tick; `None`: it has ended.
+    /// When the state machine needs its next tick. `None` once it has terminated.
     pub next_tick_at: Option<Instant>,
 }
 
-/// The loop's handles on the link to the nodes.
+/// The main loop's state of its connection to the coordinators.
 #[derive(Default)]
 pub(crate) struct CoordinatorLink {
     pub session: Option<SessionLease>,
-    /// The session that waits for the machine's hello.
+    /// A newly opened session that is waiting for the state machine's hello message.
     pub pending_session: Option<(SessionLease, oneshot::Sender<AgentStart>)>,
     pub sender: Option<AgentSender>,
-    /// A message could not be sent, and the machine does not know that yet.
+    /// True if a send failed and the state machine has not been notified yet.
     pub is_broken: bool,
-    /// Why the agent was last detached. The log names each reason once.
+    /// The reason for the last disconnection, kept so that a repeated reason is logged only once.
     pub disconnect_reason: String,
     pub refusals: StartRefusals,
 }
 
 impl Agent {
-    /// Runs until told to end. The server goes on under the fencer.
+    /// Runs the main loop until the agent is asked to stop. The server keeps running under the
+    /// fencer.
     ///
     /// # Errors
     /// [`StartError::FencerGone`], [`StartError::DataReplaced`], [`StartError::FencerOutdated`].
@@ -113,7 +115,8 @@ impl Agent {
                 return Ok(());
             }
             let is_idle = self.step.as_ref().is_none_or(|it| it.is_finished());
-            // A new start would forget a SIGTERM.
+            // Do not restart while stopping, because the new agent would not know about the
+            // SIGTERM.
             if is_idle && !is_stopping && self.should_replace_fencer() {
                 tracing::info!(
                     "Regent's watchdog process (the fencer) is outdated; restarting the \
@@ -142,7 +145,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether the agent starts again now, because only its start binds another fencer.
+    /// True if the agent should restart now to replace an outdated fencer. An agent can switch
+    /// fencers only at startup.
     pub(crate) fn should_replace_fencer(&self) -> bool {
         self.guard.can_be_replaced() && self.machine.may_replace_fencer()
     }
@@ -154,16 +158,18 @@ impl Agent {
         self.peer_probes.set_peers(&knocker, &neighbours.collect(), &self.ticker);
     }
 
-    /// Leaves the server to its fencer, and the lease to the next start of the agent.
+    /// Prepares to exit while the server keeps running under its fencer. The lease is left for the
+    /// next agent process to inherit.
     async fn leave_running(&mut self) {
         if self.machine.is_assigned_primary() {
-            // The fencer answers in order, so it has the last deadline when it answers this.
+            // The fencer handles requests in order, so its answer proves that it has the last
+            // deadline.
             let _ = tokio::time::timeout(FENCER_EXIT_TIMEOUT, self.guard.refresh_status()).await;
             self.link.session.iter().for_each(SessionLease::abandon);
         }
     }
 
-    /// Gives the machine an event, and then the answers to its effects.
+    /// Feeds an event to the state machine, carries out the effects, and feeds their results back.
     fn drive(&mut self, event: AgentEvent) {
         let mut next = Some(event);
         while let Some(event) = next.take().filter(|_| self.next_tick_at.is_some()) {
@@ -188,7 +194,7 @@ impl Agent {
         }
     }
 
-    /// Stops the server in order, and then the fencer.
+    /// Shuts down the server cleanly, and then stops the fencer.
     async fn stop_all(&mut self) {
         let stopped = self.server.stop(STOP_TIMEOUT);
         let stop = async {

@@ -1,4 +1,5 @@
-//! The parts of an agent that all engines share: notebook, fencer, link, pages and role hook.
+//! Starts the parts of an agent that all engines share: the agent state file, the fencer, the
+//! connection to the coordinators, the HTTP status pages and the role hook.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,23 +31,25 @@ use crate::status::{StatusPage, StatusPublisher};
 use crate::ticker::Ticker;
 use crate::{http, local, owner, volume};
 
-/// Messages from the coordinators that wait for the loop: a handful are ever under way.
+/// The capacity of the queue of coordinator messages for the main loop. Only a few are ever
+/// pending.
 const LINK_QUEUE_CAPACITY: usize = 64;
 
-/// The agent holds up to 512 connections of load balancers, and some tens of files.
+/// The open file limit that the agent requests. It keeps up to 512 load balancer connections and a
+/// few dozen files open.
 const OPEN_FILE_LIMIT: u64 = 16_384;
 
-/// An agent without its engine.
+/// The engine-independent parts of an agent, set up before its main loop runs.
 pub(crate) struct AgentRuntime {
     pub host: HostConfig,
     pub notes: AgentStateFile,
     pub guard: FencerHandle,
     pub ticker: Ticker,
-    /// Asks for a query of the server's state now.
+    /// Triggers an immediate query of the server's state.
     pub poll_now: Arc<Notify>,
     pub page: Arc<Mutex<StatusPage>>,
     pub reports: mpsc::UnboundedSender<TaskReport>,
-    /// These end with the agent.
+    /// Background tasks, which end with the agent.
     pub tasks: JoinSet<()>,
     nonce: Nonce,
     report_receiver: mpsc::UnboundedReceiver<TaskReport>,
@@ -55,7 +58,7 @@ pub(crate) struct AgentRuntime {
 }
 
 impl AgentRuntime {
-    /// Records this start, and finds or launches the fencer.
+    /// Records this agent start in the agent state file, and attaches to or launches the fencer.
     pub async fn open(host: HostConfig, program: PathBuf) -> Result<Self, StartError> {
         let config = &host.config;
         regent_rpc::files::raise_limit(OPEN_FILE_LIMIT);
@@ -82,7 +85,7 @@ impl AgentRuntime {
         let poll_now = Arc::new(Notify::new());
         let ticker = Ticker::new(Duration::from_millis(config.report_interval_ms))
             .aligned_with_service(config.service.as_str());
-        // The metrics name the service before a node has answered.
+        // Fill in the names now, so that metrics have them before any coordinator has responded.
         let (service, me) = (config.service.to_string(), config.instance.to_string());
         let roster =
             Roster { service, me, configured_tags: config.http.tags.clone(), ..Roster::default() };
@@ -104,7 +107,7 @@ impl AgentRuntime {
         })
     }
 
-    /// Runs the agent over `server`, of which it has found `known`.
+    /// Runs the agent's main loop for `server`. `known` is the local state found at startup.
     pub async fn run(
         mut self,
         server: Box<dyn ManagedServer>,
@@ -185,7 +188,8 @@ impl AgentRuntime {
             .await
     }
 
-    /// Starts the pages and the role hook. Returns the address at which routers ask, too.
+    /// Starts the HTTP server and the role hook. Returns the status handle and the health check
+    /// address to advertise to routers.
     async fn start_http_and_hook(
         &mut self,
         tls: Arc<Tls>,

@@ -1,4 +1,5 @@
-//! The seam between the agent's loop and an engine: PostgreSQL, a driver, or a program.
+//! The interface between the agent's main loop and the server that it manages: PostgreSQL, a
+//! database behind a driver, or a program without data.
 
 use std::io;
 use std::sync::Arc;
@@ -19,25 +20,27 @@ use crate::step_error::StepError;
 use crate::steps::StepExecutor;
 use crate::tasks::TaskChannels;
 
-/// The engine of one instance. Its own tasks look at the server, and send reports to the loop.
+/// The server that an agent manages. Each implementation probes the server in its own tasks, and
+/// sends reports to the main loop.
 pub(crate) trait ManagedServer: Send {
-    /// Does a step. The loop may drop the future at any point.
+    /// Executes a step. The main loop may drop the future at any point.
     fn step(
         &self,
         job: StepJob,
         machine: &AgentMachine,
     ) -> BoxFuture<'static, Result<StepResult, StepError>>;
 
-    /// Reads the data of a server that is down.
+    /// Inspects the data of a stopped server.
     fn inspect(&self) -> BoxFuture<'static, DataDirContents>;
 
-    /// Stops the server in order, and kills it after `within`.
+    /// Shuts the server down cleanly, and kills it after `within`.
     fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>>;
 
-    /// The probe of other instances; `None`: they have no address that must answer.
+    /// Returns the prober for other instances. `None` if they have no address that must answer.
     fn peer_prober(&self) -> Option<Arc<dyn PeerProber>>;
 
-    /// The capabilities that only PostgreSQL has: sync sets, settings, slots, archives, cutovers and sites.
+    /// Gives access to the features that only PostgreSQL has: synchronous standbys, settings,
+    /// slots, archives, cutovers and active-active pairs. `None` for other engines.
     fn postgres(&mut self) -> Option<&mut ManagedPostgres> {
         None
     }
@@ -46,10 +49,12 @@ pub(crate) trait ManagedServer: Send {
 /// Probes the server of another instance.
 #[async_trait]
 pub(crate) trait PeerProber: Send + Sync {
-    /// Returns when the server has answered. `None`: this host could not ask.
+    /// Connects to `address` and waits for the server's answer. Returns `None` if this host could
+    /// not send the probe.
     async fn probe_address(&self, address: &str) -> Option<io::Result<()>>;
 
-    /// Opens a session for the pings of a resting agent; `None`: a knock costs no more.
+    /// Opens a persistent session for pings during idle polling. Returns `None` if a new connection
+    /// is just as cheap for this engine.
     async fn open_ping(
         &self,
         address: &str,
@@ -57,7 +62,7 @@ pub(crate) trait PeerProber: Send + Sync {
     ) -> Option<Result<Box<dyn Ping>, SqlError>>;
 }
 
-/// The PostgreSQL of this instance.
+/// The PostgreSQL server of this instance, with its step executor and background tasks.
 pub(crate) struct ManagedPostgres {
     pub executor: StepExecutor,
     pub tasks: TaskChannels,

@@ -1,5 +1,5 @@
-//! The settings that the service declares for this instance: puts them in force, and reports what waits for a
-//! restart or is refused.
+//! Applies the PostgreSQL settings that the service declares for this instance, and reports those
+//! that are refused or need a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,17 @@ use crate::guard::FencerHandle;
 use crate::host_rules::{HostRules, KnownSecrets, ResolvedSettings};
 use crate::report::TaskReport;
 
-/// Whether the server has what is declared is looked at this often, and soon after a change.
+/// Interval between checks that the server has the declared settings. After a change, the checks
+/// run sooner.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RELOAD_SETTLE_DELAY: Duration = Duration::from_millis(300);
-/// A busy server may reload late, and the leader chooses the order of a restart by what is reported.
+/// Number of quick checks after a change. A busy server may reload late, and the Raft leader orders
+/// restarts by the reported settings.
 const CHECKS_AFTER_CHANGE: u32 = 3;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Keeps the declared settings in force while the agent runs. `is_written` turns true after the first try.
+/// Keeps the declared settings applied while the agent runs. `is_written` becomes true after the
+/// first attempt.
 pub async fn reconcile_settings(
     engine: Arc<dyn ServerSettings>,
     guard: FencerHandle,
@@ -35,7 +38,7 @@ pub async fn reconcile_settings(
     loop {
         let settings = declared_settings.borrow_and_update().clone();
         if let Some(settings) = settings {
-            // Each look reads the secrets again, so a changed file needs no command.
+            // Secrets are reread each time, so a changed file takes effect without a command.
             let prepared = prepare(&host, settings).await;
             secrets.extend(prepared.secrets);
             let access = prepared.settings.as_ref().and_then(|it| it.access.clone());
@@ -90,13 +93,14 @@ pub async fn reconcile_settings(
     }
 }
 
-/// Reads the secrets beside the agent's loop, because a disk may stall.
+/// Applies the host's rules and reads the secrets. It runs on a blocking thread, because a disk may
+/// stall.
 async fn prepare(host: &HostRules, settings: DeclaredSettings) -> ResolvedSettings {
     let host = host.clone();
     regent_tasks::spawn_blocking(move || host.prepare(settings)).await.unwrap_or_default()
 }
 
-/// Why the declared settings are not in force; `None`: they are.
+/// Applies the declared settings. Returns the reason if they did not take effect.
 async fn apply_declared(
     engine: &dyn ServerSettings,
     guard: &FencerHandle,
@@ -114,7 +118,8 @@ async fn apply_declared(
     }
 }
 
-/// The names come first, because the nodes show only the beginning of a long sentence.
+/// Describes the overridden settings. Their names come first, because the coordinators truncate
+/// long messages.
 fn overridden_text(found: &[(String, String)]) -> Option<String> {
     let (names, sentences): (Vec<_>, Vec<_>) = found.iter().cloned().unzip();
     match sentences.as_slice() {
@@ -128,13 +133,14 @@ fn overridden_text(found: &[(String, String)]) -> Option<String> {
     }
 }
 
-/// What waits for a restart, in a sentence.
+/// Describes the settings that need a restart. `None` if there are none.
 pub fn pending_text(pending: &[PendingRestartSetting]) -> Option<String> {
     let all: Vec<String> = pending.iter().map(PendingRestartSetting::to_string).collect();
     (!all.is_empty()).then(|| format!("{}: run `regent restart` to apply", all.join("; ")))
 }
 
-/// Judges settings by the host's rules and by PostgreSQL, and answers.
+/// Validates proposed settings against the host's rules and PostgreSQL, and sends the result to the
+/// coordinator.
 pub async fn answer_settings_check(
     engine: Arc<dyn ServerSettings>,
     host: HostRules,

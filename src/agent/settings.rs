@@ -1,5 +1,6 @@
-//! What of its configuration keeps an instance from doing its part, now or at the next role change: a
-//! sense that says so while there is time, and the restart of a standby whose settings are too low.
+//! Detects configuration problems that impair an instance now or would at its next role change, and
+//! reports them early. It also has the steps that restart a standby whose settings are lower than
+//! the primary's.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,22 +20,25 @@ use crate::step_error::{StepError, failed};
 use crate::steps::StepExecutor;
 use crate::ticker::Ticker;
 
-/// A standby that does not replay is told of at once.
+/// Poll interval while WAL replay may be paused. It is short so that a paused standby is reported
+/// promptly.
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A server that is busy answers later; it is asked again soon.
+/// Query timeout. A busy server that misses it is queried again soon.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Whether files have changed is looked at this often at least, and at most twice as often.
+/// The configuration files are checked for changes at least this often, and at most twice as often.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The same while the agent rests.
+/// Interval between checks of the configuration files during idle polling.
 const IDLE_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Another standby needs about a second, and longer where it has much to replay.
+/// How long to wait for the lock that makes standbys restart one at a time. A restart takes about a
+/// second, or longer with much WAL to replay.
 const RESTART_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an orderly stop of a standby may take before it is ended.
+/// How long a clean shutdown of a standby may take before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The next standby is kept waiting for this long at most.
+/// How long a restarted standby may keep the restart lock while it is not yet streaming.
 const RESTART_LOCK_MAX_HOLD: Duration = Duration::from_secs(60);
 
-/// Looks at replay and configuration while the agent runs. `is_paused` says whether replay may be paused.
+/// Monitors WAL replay and the configuration while the agent runs. `is_paused` is true while replay
+/// may be paused.
 pub async fn watch(
     engine: Arc<dyn DatabaseCapabilities>,
     ticker: Ticker,
@@ -51,7 +55,8 @@ pub async fn watch(
         } else {
             Some(WalReplayState::GoesOn)
         };
-        // What it runs with, and what it lacks, is another matter after a restart.
+        // A change of the replay state may mean a restart, after which the active and the missing
+        // settings differ.
         let changed = seen.as_ref().is_some_and(|seen| *seen != replay);
         let is_time = changed || reviewed.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL / 2);
         if is_time {
@@ -68,11 +73,12 @@ pub async fn watch(
             }
             reviewed = Some(Instant::now());
         }
-        // One that does not answer may have been started again by now.
+        // A server that did not answer may have been restarted meanwhile, so it is not reported as
+        // needing a restart.
         let low = matches!(seen, Some(WalReplayState::TooLow(_)));
         replay = seen.unwrap_or(replay);
         let now = (low, conditions(&replay, &review));
-        // Said again once in a while: the end of a run takes its conditions with it.
+        // Repeat the reports periodically, because conditions are cleared when the server stops.
         if is_time || reported.as_ref() != Some(&now) {
             let mut words = vec![TaskReport::SettingsTooLow(low)];
             words.extend(now.1.clone().map(|(kind, detail)| TaskReport::Condition(kind, detail)));
@@ -131,8 +137,8 @@ fn conditions(
 }
 
 impl StepExecutor {
-    /// Stops a standby in its turn, so that it is started again with the settings that its WAL demands.
-    /// It acknowledges commits until then.
+    /// Takes the restart lock and stops this standby, so that it restarts with the settings that
+    /// its WAL requires. The standby keeps acknowledging commits while it waits for the lock.
     pub(crate) async fn restart(&self, upstream: &InstanceName) -> Result<StepResult, StepError> {
         let doing = "restarting the standby";
         let source = self.source(upstream)?;
@@ -148,7 +154,7 @@ impl StepExecutor {
                 );
                 Box::new(())
             }
-            // An outside primary has no lock for Regent.
+            // An external primary does not provide Regent's restart lock.
             Err(SqlError::Source(_)) => Box::new(()),
             turn => turn.map_err(failed(doing))?,
         };
@@ -158,8 +164,8 @@ impl StepExecutor {
         Ok(StepResult::Ended { is_proven: proven })
     }
 
-    /// After a change that the server did not take: a server that refuses its configuration reads
-    /// nothing of it, so only its end takes anything away from it.
+    /// Handles a change that did not take effect. Kills the server if its configuration is invalid,
+    /// because it then ignores every reload. Otherwise returns `error`.
     pub(crate) async fn kill_if_reload_fails(
         &self,
         error: StepError,
@@ -175,7 +181,8 @@ impl StepExecutor {
         self.kill().await
     }
 
-    /// Replays to the end. A server that would end if it went on is ended, and replays once it is started.
+    /// Replays all received WAL. If the standby's settings are too low for that, kills it, so that
+    /// it replays after a restart.
     pub(crate) async fn replay_all(&self, within: Duration) -> Result<StepResult, StepError> {
         match self.engine.finish_replay(&self.guard, within).await {
             Ok(end) => Ok(StepResult::Replayed(end)),
@@ -192,7 +199,8 @@ impl StepExecutor {
     }
 }
 
-/// Keeps the turn until the standby is back, so that the next one does not go before.
+/// Holds the restart lock until this standby streams again, so that the next standby does not stop
+/// earlier.
 async fn hold_lock_until_streaming(
     engine: Arc<dyn DatabaseCapabilities>,
     turn: StandbyRestartGuard,

@@ -1,8 +1,8 @@
-//! Looks after what a change of roles will need of this server, all the time that it runs: sessions that are
-//! open, and replication slots as the declaration has them.
+//! Keeps the server ready for a role change, by keeping the agent's sessions open and the
+//! replication slots in line with the declaration.
 //!
-//! Standbys come and go while a server runs, so neither is a matter of its start. Nothing here is a step:
-//! no order waits for it.
+//! This runs continuously, because standbys are added and removed while a server runs. It is
+//! background work, and no role change waits for it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,39 +16,40 @@ use tokio::sync::{mpsc, watch};
 use crate::report::TaskReport;
 use crate::ticker::Ticker;
 
-/// Between two looks; one is a small question in a session that is open.
+/// Interval between checks. Each check is a small query on an open session.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two looks at the slots while the agent rests and the last look found nothing wrong.
+/// Interval between slot checks during idle polling, if the last check found no problem.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// After the upstream could not do what was asked of it; twice as long each time. At first soon, for what a
-/// slot needs there may go with the next checkpoint.
+/// First retry delay after a request to the upstream failed; it doubles with each failure. It is
+/// short because the upstream's next checkpoint may remove WAL that a slot needs.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A new upstream is being promoted, and clients wait for that. A login would take processor from it.
+/// Delay before the first login to a new upstream. That server is being promoted while clients
+/// wait, and a login would compete for its CPU.
 const NEW_UPSTREAM_DELAY: Duration = Duration::from_millis(500);
-/// Between two looks at the logical slots of the primary.
+/// Interval between synchronizations of the primary's logical slots.
 const SLOT_SYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// Bound on a copy: the primary writes what a new one needs at least every 15 s.
+/// Timeout of one logical slot synchronization. The primary writes the WAL record that a new slot
+/// needs at least every 15 s.
 const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
-/// Bound on one look.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// What is to be looked after.
+/// The replication topology around this instance, which determines the slots to maintain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotTopology {
-    /// This instance.
+    /// Name of this instance.
     pub me: InstanceName,
-    /// The other instances; `None`: no node has named them yet.
+    /// Names of the other instances. `None` until a coordinator has sent them.
     pub others: Option<Vec<String>>,
-    /// Standby: its upstream.
+    /// On a standby, the address of its upstream.
     pub upstream: Option<SourceServer>,
-    /// Standby: it streams.
+    /// True if this instance is a standby that is streaming.
     pub is_streaming: bool,
-    /// Primary of a service with relays: the standbys behind them.
+    /// On the primary of a service with relays, the standbys that stream through a relay.
     pub cascaded_standbys: Option<Vec<(InstanceName, SourceServer)>>,
 }
 
-/// Looks after it until the agent ends.
+/// Maintains the agent's sessions and the replication slots until the agent exits.
 pub async fn maintain_slots(
     engine: Arc<dyn DatabaseCapabilities>,
     ticker: Ticker,
@@ -104,7 +105,8 @@ pub async fn maintain_slots(
     }
 }
 
-/// Only keeps the sessions open while the agent rests. That asks the server nothing as long as they are.
+/// During idle polling, only keeps the sessions open until the next slot check. This sends no query
+/// while they stay open.
 async fn wait_while_idle(engine: &dyn DatabaseCapabilities, ticker: &Ticker) {
     let until = Instant::now() + (IDLE_CHECK_INTERVAL - 2 * CHECK_INTERVAL);
     while ticker.idle_report_interval().is_some()
@@ -115,7 +117,8 @@ async fn wait_while_idle(engine: &dyn DatabaseCapabilities, ticker: &Ticker) {
     }
 }
 
-/// Copies the logical slots of the primary to a standby until the agent ends, where PostgreSQL does not.
+/// Copies the primary's logical slots to this standby until the agent exits, where PostgreSQL does
+/// not do so itself.
 pub async fn sync_logical_slots(
     engine: Arc<dyn DatabaseCapabilities>,
     ticker: Ticker,
@@ -132,7 +135,8 @@ pub async fn sync_logical_slots(
                 Err(error) => format_error_chain("synchronizing logical slots", &error),
             }
         };
-        // What is under way for an upstream of before is given up.
+        // Abort the synchronization if the topology changes, because it may be using the previous
+        // upstream.
         let problem = tokio::select! {
             problem = step => problem,
             changed = slot_input.changed() => match changed {
@@ -159,7 +163,8 @@ pub async fn sync_logical_slots(
     }
 }
 
-/// What this server needs by itself.
+/// Keeps the agent's sessions to the local server open, and maintains a slot for each other
+/// instance.
 async fn maintain_local_server(
     engine: &dyn DatabaseCapabilities,
     now: &SlotTopology,
@@ -174,18 +179,19 @@ async fn maintain_local_server(
     }
 }
 
-/// What a standby asks of its upstream.
+/// Retry state and latest results of a standby's slot requests to its upstream.
 #[derive(Default)]
 struct UpstreamSlotCheck {
     failures: u32,
     not_before: Option<Instant>,
-    /// What was found last.
+    /// The problem that the last attempt to move slots to the upstream found.
     problem: Option<String>,
     defect: Option<String>,
 }
 
 impl UpstreamSlotCheck {
-    /// Hands slots over, and says why the upstream's slot for this standby is of no use, if it is not.
+    /// Moves this standby's slots to the upstream. Returns the reason if the upstream's slot for
+    /// this standby is unusable.
     async fn check_upstream(
         &mut self,
         engine: &dyn DatabaseCapabilities,

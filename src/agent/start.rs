@@ -1,4 +1,5 @@
-//! Puts the agent together and runs it until it is told to end.
+//! Starts the agent: opens its state and its fencer, spawns the background tasks, and runs the main
+//! loop until the agent is asked to stop.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,10 +31,10 @@ use crate::tasks::TaskChannels;
 use crate::ticker::Ticker;
 use crate::{certificates, local, prepare, probes, service_settings, settings, volume};
 
-/// A server that runs is asked for this long what it is.
+/// Timeout for querying the state of a server that is already running when the agent starts.
 const INITIAL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the agent until `stop`. What runs then goes on under the fencer.
+/// Runs the agent until `stop` completes. A running server then continues under the fencer.
 ///
 /// # Errors
 /// [`StartError`].
@@ -52,7 +53,8 @@ pub async fn run(
     running.await
 }
 
-/// With the box, this crate compiles the agent. An `async fn` is compiled in the crate that awaits it.
+/// Boxes the agent's future, so that its code is compiled in this crate. An `async fn` is compiled
+/// in the crate that awaits it.
 fn run_boxed(
     config: AgentFile,
     program: std::path::PathBuf,
@@ -81,7 +83,8 @@ async fn run_postgres_agent(
     let postgres = Postgres::new(engine_options(&config))?;
     postgres.programs().untested().inspect(|warning| tracing::warn!("{warning}"));
     if let Some(running) = postgres.running().await?.filter(|_| !guard.is_running()) {
-        // The idle fencer would prevent the adoption that the error asks for.
+        // Stop the idle fencer, because it would block the `regent agent adopt` that the error
+        // recommends.
         let _ = guard.quit().await;
         return Err(StartError::Foreign { pid: running.pid });
     }
@@ -99,7 +102,7 @@ async fn run_postgres_agent(
     let (slots, slot_topology) = watch::channel(None);
     let (settings, declared) = watch::channel(None);
     let (pauses, is_paused) = watch::channel(true);
-    // Asks for a write to the disk: something is late.
+    // Triggers a test write to the WAL disk when another probe is slow.
     let suspect = Arc::new(Notify::new());
     tasks.spawn(erased(probes::observe(
         engine.clone(),
@@ -362,7 +365,8 @@ fn spawn_cutover_tasks(
     CutoverHandle { input, outcome }
 }
 
-/// What a former start of the agent left running is taken over (E2): the fencer never stopped.
+/// Takes over a server that an earlier agent process left running. The agent takeover rule (E2)
+/// allows this because the fencer never stopped.
 async fn adopt_running_server(
     known: &mut LocalInstanceState,
     guard: &FencerHandle,
@@ -370,15 +374,16 @@ async fn adopt_running_server(
     engine: &dyn Engine,
 ) {
     if !guard.is_running() {
-        // Without a receipt the end is not proven: this fencer did not start what ran before.
+        // Without the fencer's acknowledgement, the server is not proven to have stopped, because
+        // this fencer did not start it.
         known.is_exit_proven = crate::guard::is_stop_proven(&guard.status());
         return;
     }
     known.record_server_adopted();
     let asked = regent_fencer::clock::now();
     match engine.observe(INITIAL_QUERY_TIMEOUT).await {
-        // Whether clients may connect is not asked: letting them in again does no harm, nor does
-        // shutting them out once more before a promotion.
+        // There is no need to check whether clients can connect. Admitting them again is harmless,
+        // and so is locking them out again before a promotion.
         Ok(seen) => {
             let own = crate::streams::classify(&seen.senders, &book.stream_names, &[]).genuine;
             known.record_poll(
@@ -387,7 +392,8 @@ async fn adopt_running_server(
                 regent_fencer::clock::now(),
             );
         }
-        // Nothing can be done there for a while: a primary that serves is to go on being called one.
+        // The server refuses the agent's login, possibly for a long time. A primary that serves
+        // clients must still be reported as the primary.
         Err(error) if error.login_rejection().is_some() => {
             let refused =
                 HealthProbeResult::Refused(ConditionKind::LoginRefused, error.server_message());

@@ -1,59 +1,60 @@
-//! Why an agent did not start, or ended.
+//! The errors that prevent an agent from starting, or make it exit.
 
 use regent_engine::DiskError;
 
 use crate::guard::GuardError;
 
-/// Why the agent did not start, or ended.
+/// The reason why the agent failed to start, or exited.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// PostgreSQL's programs or the data directory.
+    /// A problem with PostgreSQL's binaries or the data directory.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The fencer.
+    /// The fencer could not be reached or launched, or refused a request.
     #[error(transparent)]
     Guard(#[from] GuardError),
-    /// The notebook. Without it the agent does not know what it promised.
+    /// The agent state file is inaccessible, so the agent does not know its durable promises.
     #[error("cannot read or write the agent's files in state_dir")]
     Notes(#[source] std::io::Error),
-    /// The certificates or the addresses of the nodes.
+    /// A problem with the TLS certificates or the coordinators' addresses.
     #[error("{0}")]
     Client(String),
-    /// The driver, or the table `driver` or `program`.
+    /// A problem with the driver, or with the configuration table `driver` or `program`.
     #[error("{0}")]
     Engine(String),
-    /// The fencer ended, and what it guarded with it: start the agent again.
+    /// The fencer has exited, and the server with it. The agent must be restarted.
     #[error(
         "Regent's watchdog process (the fencer) has exited; when the agent restarts, it will \
          check what happened to PostgreSQL"
     )]
     FencerGone,
-    /// A cutover has replaced the data directory. The caller starts the agent again at once.
+    /// A cutover has replaced the data directory. The caller restarts the agent immediately.
     #[error(
         "a restore or upgrade has replaced the data directory; the agent must restart to use it"
     )]
     DataReplaced,
-    /// A restart has stopped the server under an outdated fencer. The caller starts the agent again at once.
+    /// The server has stopped for a restart, so its outdated fencer can be replaced. The caller
+    /// restarts the agent immediately.
     #[error(
         "Regent's watchdog process (the fencer) is outdated; the agent replaces it when it \
         restarts"
     )]
     FencerOutdated,
-    /// A server that Regent did not start. The agent does nothing to the directory while it runs.
+    /// A server that Regent did not start is running. The agent does not touch the data directory
+    /// while it runs.
     #[error(
         "PostgreSQL is already running here as process {pid}, and Regent did not start it: run \
          `regent agent adopt` to let Regent manage it"
     )]
     Foreign {
-        /// Its first process.
+        /// The pid of the postmaster.
         pid: i32,
     },
-    /// The port for health checks.
+    /// The agent cannot listen on the port for health checks.
     #[error("cannot listen on {address}")]
     Http {
-        /// Where.
+        /// The configured listen address.
         address: String,
-        /// Why.
         #[source]
         source: std::io::Error,
     },

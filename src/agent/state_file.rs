@@ -1,8 +1,8 @@
-//! The notebook on disk: old or new, and fsynced before anything it says is acted on.
+//! The agent state file. Each change is atomic, and is fsynced before the agent acts on it.
 //!
-//! A disk that stalls must not silence the agent: a thread of its own writes, and the loop waits for it
-//! for a moment only. What was not written in time was not promised; the next change is made to the
-//! notebook as it was, and written over it.
+//! A stalled disk must not block the agent, so a dedicated thread writes the file and the main loop
+//! waits only briefly. A write that times out counts as not done: the next change starts from the
+//! previous state and overwrites it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -17,32 +17,34 @@ use regent_engine::is_local_resource_error;
 use regent_fencer::two_slot;
 
 const FILE: &str = "notebook";
-/// How long the loop waits for one write. Longer than a busy disk needs; and so short that renewals,
-/// deadlines and reports go on in time (a lease is renewed for seconds).
+/// How long the main loop waits for one write. This is enough for a busy disk, and short enough
+/// that renewals, deadlines and reports stay on time, because a lease lasts seconds.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Before the loop runs nothing else waits.
+/// Write timeout before the main loop starts, when a slow write delays nothing else.
 const STARTUP_WRITE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// A file that is open for nothing, and is closed when no other can be opened.
+/// Opens a spare file descriptor, which is closed to free a slot when the state file cannot be
+/// opened.
 fn open_spare_fd() -> Option<File> {
     File::open("/dev/null").ok()
 }
 
-/// The notebook and where it lies.
+/// The agent state file, with its current content and its writer thread.
 #[derive(Debug)]
 pub struct AgentStateFile {
     writer: StateFileWriter,
     write_timeout: Duration,
-    /// What is on disk.
+    /// The state that was last loaded or successfully stored.
     pub state: AgentState,
 }
 
 impl AgentStateFile {
-    /// Reads it, or makes a new one with a disk id of its own.
+    /// Reads the agent state file. If there is none, starts with an empty state and a random disk
+    /// id.
     ///
     /// # Errors
-    /// The directory cannot be made, or the file cannot be read or is damaged. The agent then does
-    /// not know what it promised, and must not guess.
+    /// The directory cannot be created, or the file is unreadable or corrupt. The agent then does
+    /// not know its durable promises, and must not guess them.
     pub fn open(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         let state = match two_slot::read(dir, FILE)? {
@@ -52,7 +54,7 @@ impl AgentStateFile {
         let dir = dir.to_owned();
         let mut spare = open_spare_fd();
         let writer = StateFileWriter::new(move |bytes| {
-            // A promise must not wait until another program gives files back.
+            // A durable promise must not have to wait until another program frees file descriptors.
             let written = match two_slot::write(&dir, FILE, bytes) {
                 Err(error) if is_local_resource_error(&error) && spare.take().is_some() => {
                     two_slot::write(&dir, FILE, bytes)
@@ -65,16 +67,17 @@ impl AgentStateFile {
         Ok(Self { writer, write_timeout: STARTUP_WRITE_TIMEOUT, state })
     }
 
-    /// From here on a disk that stalls is an error, soon.
+    /// Switches to the short write timeout, so that a stalled disk causes an error instead of
+    /// blocking the main loop.
     pub fn use_short_timeout(&mut self) {
         self.write_timeout = WRITE_TIMEOUT;
     }
 
-    /// Changes it, and returns when the disk has it.
+    /// Applies `change` to the state, and returns once the result is durable.
     ///
     /// # Errors
-    /// The disk's, or it takes too long; the notebook in memory is then as before, and on disk it is the
-    /// old one or the new one.
+    /// The write failed or timed out. The state in memory is then unchanged, and the disk has
+    /// either the old or the new state.
     pub fn change<T>(&mut self, change: impl FnOnce(&mut AgentState) -> T) -> io::Result<T> {
         let mut book = self.state.clone();
         let result = change(&mut book);
@@ -84,7 +87,7 @@ impl AgentStateFile {
         Ok(result)
     }
 
-    /// Replaces it, and returns when the disk has it.
+    /// Replaces the state, and returns once the new state is durable.
     pub(crate) fn store(&mut self, book: AgentState) -> io::Result<()> {
         let is_fenced = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
         if !(is_fenced && leaves_out(Mutant::PromiseSynced)) {
@@ -94,18 +97,19 @@ impl AgentStateFile {
         Ok(())
     }
 
-    /// Whether the disk is still at a write that was given up: another one would fail at once.
+    /// True if a write that timed out is still in progress, so that another write would fail
+    /// immediately.
     pub fn is_stalled(&mut self) -> bool {
         self.writer.is_busy()
     }
 }
 
-/// The thread that writes, one record at a time.
+/// Handle to the thread that writes the state file, one record at a time.
 #[derive(Debug)]
 struct StateFileWriter {
     records: Sender<Vec<u8>>,
     write_results: Mutex<Receiver<io::Result<()>>>,
-    /// A write was given up, and its end is yet to be heard of.
+    /// True if a write timed out and its result has not been received yet.
     has_outstanding_write: bool,
 }
 
@@ -124,7 +128,7 @@ impl StateFileWriter {
     }
 
     fn is_busy(&mut self) -> bool {
-        // What became of it does not matter: it is written over.
+        // The result of the timed-out write does not matter, because the next write overwrites it.
         self.has_outstanding_write = self.has_outstanding_write
             && matches!(self.write_results.lock().try_recv(), Err(TryRecvError::Empty));
         self.has_outstanding_write

@@ -1,4 +1,5 @@
-//! What others on the host may know: the page for health checks, and a small file with the pids.
+//! Publishes the agent's status, both in memory for the health check endpoint and in `status.json`,
+//! which also lists the pids.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,63 +21,66 @@ use crate::guard::FencerHandle;
 use crate::roster::Roster;
 use crate::site::ServedPartitions;
 
-/// What the agent says of itself.
+/// The status that the agent publishes about its instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PublishedStatus {
-    /// The instance.
+    /// Name of the instance.
     pub instance: String,
-    /// What runs.
+    /// The server's current state, such as `primary`.
     #[serde(rename = "role")]
     pub run: &'static str,
-    /// It takes writes of clients.
+    /// True if the instance accepts client writes.
     pub open: bool,
-    /// It is a standby that lets clients in, to read.
+    /// True if the instance is a standby that accepts read-only clients.
     pub reads: bool,
-    /// And readers are to be sent there: it streams, or lost its stream a moment ago, or while no
-    /// coordinator hears it.
+    /// True if reads should be routed to this standby: it streams, or lost its stream only a moment
+    /// ago or while no coordinator was reachable.
     pub takes_reads: bool,
-    /// It takes them by its standbys' acknowledgements alone: no lease is confirmed (protocol.md K).
+    /// True in failsafe mode: the primary has no confirmed lease, and accepts writes only because
+    /// its standbys acknowledge them.
     pub held: bool,
-    /// It answers fresh connections.
+    /// True if the server answers new connections.
     pub answers: bool,
-    /// The last epoch it has led.
+    /// The last epoch in which this instance was the primary.
     pub epoch: String,
-    /// It streams from an upstream.
+    /// True if the instance streams from an upstream.
     pub streams: bool,
-    /// Received and not replayed.
+    /// Bytes of WAL received but not yet replayed.
     pub lag_bytes: u64,
-    /// Its declared share of the reads; `None`: the full one.
+    /// The instance's declared share of the reads. `None` means the full share.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_weight: Option<u32>,
-    /// Flushed end.
+    /// The flushed WAL position.
     pub position: String,
-    /// What it does now.
+    /// The agent's current activity.
     pub doing: String,
-    /// What went wrong last.
+    /// The most recent error.
     pub problem: String,
-    /// What keeps the instance from doing its part: a sentence for each kind of condition.
+    /// The instance's current problems: a description for each kind of condition.
     pub conditions: BTreeMap<&'static str, String>,
-    /// A coordinator hears it.
+    /// True if the agent is connected to a coordinator.
     pub attached: bool,
-    /// PostgreSQL cannot outlive its fencer.
+    /// True if PostgreSQL is guaranteed to die with its fencer.
     pub armed: bool,
-    /// Commits wait for it.
+    /// True if the instance is a synchronous standby.
     pub is_sync: bool,
-    /// The slowest end of everything so far; 0: none was measured.
+    /// The longest time that killing the server has taken so far. 0 if none was measured.
     pub slowest_fence_ms: u64,
-    /// What is set aside for one.
+    /// The time reserved for killing the server.
     pub fence_budget_ms: u64,
-    /// Timeout of the watchdog that its fencer feeds; 0: it feeds none.
+    /// Timeout of the watchdog device that the fencer feeds. 0 if there is none.
     pub watchdog_ms: u64,
-    /// The kernel ends PostgreSQL at its deadline though agent and fencer are frozen.
+    /// True if the kernel kills PostgreSQL at the deadline even when both the agent and the fencer
+    /// are frozen.
     pub kernel_deadline: bool,
-    /// The timeline on which its WAL ends.
+    /// The timeline on which the instance's WAL ends.
     #[serde(skip)]
     pub timeline: u32,
-    /// The end of its flushed WAL, in bytes.
+    /// The flushed LSN, in bytes.
     #[serde(skip)]
     pub end: u64,
-    /// The nodes have renewed its session, so it would know of another primary. Only [`Page::at`] says so.
+    /// True if the agent's session is unexpired, so that it would know of another primary. Only
+    /// [`Page::status_at`] sets this field.
     #[serde(skip)]
     pub is_current: bool,
 }
@@ -118,37 +122,39 @@ impl PublishedStatus {
     }
 }
 
-/// What the port for health checks tells from.
+/// The data from which the health check endpoint answers.
 #[derive(Clone, Debug, Default)]
 pub struct StatusPage {
-    /// As of the loop's last turn.
+    /// The status as of the main loop's last iteration.
     pub published: PublishedStatus,
-    /// For how long it may be said that it takes writes.
+    /// How long the instance may be advertised as accepting writes.
     pub writable_validity: PrimaryValidity,
     /// All instances of the service.
     pub roster: Roster,
-    /// What it may be used for as a member of a site.
+    /// The partitions that this instance may read and write, if the service is one half of an
+    /// active-active pair.
     pub partitions: ServedPartitions,
-    /// Until when its session lasts.
+    /// When the agent's session with the coordinators expires.
     pub renewed_until: Option<ClockReading>,
     /// On a primary with a backup program: the times to which the service can be restored.
     pub restorable: Option<regent_core::role::observe::RestorableRanges>,
-    /// The agent rests (protocol.md Q).
+    /// True during idle polling.
     pub is_idle_polling: bool,
     /// The SHA-256 of the loaded file `tls.ca`.
     pub ca_bundle_sha256: Option<String>,
-    /// The major version of a server that serves.
+    /// The PostgreSQL major version, while the server is serving.
     pub major_version: Option<u32>,
-    /// The id of the declared catalog, while it is in force on this primary.
+    /// The id of the declared catalog, while it is applied on this primary.
     pub catalog: Option<String>,
-    /// How far a standby has replayed its WAL.
+    /// On a standby, the replayed LSN in bytes.
     pub replayed_lsn: u64,
-    /// When the nodes last renewed the session, in seconds since 1970; 0: never.
+    /// When the coordinators last renewed the session, in Unix seconds. 0 if they never have.
     pub renewed_at_s: u64,
 }
 
 impl StatusPage {
-    /// What is true at this moment (S8).
+    /// Returns the status at `now`. Once its permission to write has expired, the instance no
+    /// longer appears writable, as the route freshness rule (S8) requires.
     pub fn status_at(&self, now: ClockReading) -> PublishedStatus {
         let mut status = self.published.clone();
         let named = self.writable_validity.is_valid_at(now);
@@ -158,7 +164,7 @@ impl StatusPage {
         status
     }
 
-    /// The same for a router that asks about one partition, if it names one.
+    /// Returns the status at `now`, restricted to one partition if the router specifies one.
     pub fn partition_status_at(
         &self,
         now: ClockReading,
@@ -173,21 +179,22 @@ impl StatusPage {
     }
 }
 
-/// `status.json` follows the position of the WAL this slowly, because that changes with each commit.
+/// If only the WAL position changes, which happens with every commit, `status.json` is rewritten at
+/// this interval.
 const POSITION_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 
 static THREADS: BlockingPool = BlockingPool::new("status");
 
-/// Keeps the page and the file up to date.
+/// Keeps the in-memory status page and `status.json` up to date.
 pub struct StatusPublisher {
-    /// The page.
+    /// The status page, shared with the health check endpoint.
     pub page: Arc<Mutex<StatusPage>>,
     /// Wakes the role hook when the page has changed.
     pub changed: Arc<Notify>,
     file: StatusFile,
-    /// The machine's page that was published last.
+    /// The state machine's status as it was last published.
     last_published: Option<machine::LocalStatus>,
-    /// Since when the file has an old position.
+    /// Since when `status.json` has been out of date. `None` if it is current.
     stale_since: Option<Instant>,
 }
 
@@ -198,7 +205,7 @@ impl StatusPublisher {
         Self { page, changed: Arc::default(), file, last_published: None, stale_since: None }
     }
 
-    /// After each turn of the machine.
+    /// Publishes the state machine's current status. The main loop calls this after each event.
     pub fn publish(&mut self, machine: &AgentMachine, guard: &FencerHandle) {
         let now = machine.local_status();
         let is_news = self.last_published.as_ref().is_none_or(|known| known.summary != now.summary);
@@ -236,7 +243,7 @@ impl StatusPublisher {
 #[derive(Clone, Debug)]
 struct StatusFile {
     path: PathBuf,
-    /// What is to be written next, and whether a thread is at it.
+    /// The status to write next, and whether a writer task is running.
     pending_write: Arc<Mutex<(Option<PublishedStatus>, bool)>>,
 }
 
@@ -250,8 +257,8 @@ struct StatusFileContent<'a> {
 }
 
 impl StatusFile {
-    /// Writes it beside the loop, the newest only: a disk that stalls holds one thread up and no task.
-    /// Nothing rests on this file.
+    /// Writes the file in the background, skipping all but the newest status. A stalled disk blocks
+    /// one thread and no async task. Regent does not rely on this file.
     fn write(&self, published: &PublishedStatus, guard: &FencerHandle) {
         let mut next = self.pending_write.lock();
         next.0 = Some(published.clone());
@@ -272,7 +279,8 @@ impl StatusFile {
                         StatusFileContent { agent_pid, fencer_pid, postmaster_pid, published };
                     let _ = done.send(write(&path, &file));
                 };
-                // Its end is heard of, too, when it could not begin.
+                // If the work cannot be started, its sender is dropped, so the wait below still
+                // ends.
                 let begun = THREADS.run(work);
                 if let (Ok(()), Ok(Err(error))) = (begun, written.await) {
                     tracing::debug!(%error, "cannot write status.json");
@@ -281,7 +289,8 @@ impl StatusFile {
         });
     }
 
-    /// What must be written now; `None`: nothing, and the next [`Self::write`] starts a new task.
+    /// Takes the status to write next. If it returns `None`, the next [`Self::write`] starts a new
+    /// task.
     fn take_pending(&self) -> Option<PublishedStatus> {
         let mut next = self.pending_write.lock();
         next.1 = next.0.is_some();

@@ -1,12 +1,13 @@
-//! The failure of a step, with its causes in one sentence.
+//! The error of a failed agent step, with its chain of causes flattened into one message.
 
-/// Why a step failed; it is tried again as long as it is the next one.
+/// The reason why a step failed. The step is retried for as long as the state machine still chooses
+/// it.
 #[derive(Debug, thiserror::Error)]
 #[error("{action}: {reason}")]
 pub struct StepError {
-    /// What was being done.
+    /// The action that failed, such as "promoting".
     pub action: &'static str,
-    /// Causes, without any secret.
+    /// The chain of causes. It never contains a secret.
     pub reason: String,
 }
 

@@ -1,7 +1,9 @@
-//! Does one step of the core to the database, and says what that changed.
+//! Executes the steps that the agent's state machine chooses, such as starting, promoting or
+//! stopping PostgreSQL, and returns what each step changed.
 //!
-//! Every step may be repeated, and may end at any instant: what it did is looked at again, never
-//! assumed. It must never start PostgreSQL as a primary without a deadline in the fencer.
+//! Every step can be repeated, and can be aborted at any point, so its effect is inspected
+//! afterwards instead of assumed. PostgreSQL is never started as a primary unless the fencer has a
+//! deadline for killing it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,85 +31,93 @@ use crate::site::SiteMember;
 use crate::step_error::{StepError, failed};
 use crate::stopping::{pin_shared_memory, wait_for_memory_release};
 
-/// Bound on a small change; a hung server must not hold the agent up for longer.
+/// Timeout of a small change, so that a hung server cannot delay the agent for long.
 pub(crate) const QUICK_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Bound on sending readers away before a promotion. It needs several logins, which are slow on a busy host.
-/// The kill that follows costs a crash recovery, and that is slower there too.
+/// Timeout for disconnecting readers before a promotion. This needs several logins, which are slow
+/// on a busy host. After a timeout the server is killed, and crash recovery is slow on such a host
+/// too.
 const DISCONNECT_READERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bound on a commit that waits for standbys: they may be on their way.
+/// Timeout of a commit that waits for standbys, which may still be connecting.
 const SYNC_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a detached standby may replay before its first receipt is sent. Most standbys replay
-/// what they have received within this time, also on a busy host. One receipt then says both:
-/// detached and recruited. A separate receipt for "detached" would gain nothing: in quorum mode no
-/// candidate is granted the role by it, and in lease mode it proves no primary's end. The time is
-/// longer than a startup process needs to see that the last record is incomplete.
+/// How long a detached standby may replay WAL before it sends its first fence acknowledgement.
+///
+/// Most standbys finish within this time, even on a busy host, so one acknowledgement reports both
+/// "detached" and "fully replayed". An earlier one for "detached" alone would gain nothing: in
+/// quorum mode it allows no promotion, and in lease mode it does not prove that the primary has
+/// stopped. The time is longer than the startup process needs to find that the last record is
+/// incomplete.
 const INITIAL_REPLAY_WAIT: Duration = Duration::from_millis(200);
-/// Bound on the block for a hard RPO. After half of it the engine terminates the walsenders that do not read
-/// their settings, and that must come well before the fencer's deadline.
+/// Timeout for blocking commits to enforce a hard RPO. After half of it, the engine terminates
+/// walsenders that have not reloaded their settings, which must happen well before the fencer's
+/// deadline.
 const BLOCK_COMMITS_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// Bound on replaying what was received.
+/// Timeout for replaying all received WAL.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first start of a server waits this long for the declared settings.
 const SETTINGS_WAIT: Duration = Duration::from_secs(3);
-/// How long an orderly shutdown may take before all is ended.
+/// How long a clean shutdown may take before the server is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Bound on the checkpoint of a primary that is withdrawn: its right may come back meanwhile.
+/// Timeout of the checkpoint before an isolated primary is killed. It is short because the lease
+/// may be renewed meanwhile.
 const PRE_KILL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// What becomes dirty within this long is written by the stop itself: its clients wait for that, and
-/// for no second checkpoint.
+/// If the last checkpoint is younger than this, the shutdown runs no extra checkpoint first.
+/// Clients then wait only for the shutdown checkpoint.
 const RECENT_CHECKPOINT_AGE: Micros = Micros::from_ms(1_000);
-/// What steps work with.
+/// Executes steps on the local PostgreSQL server, and holds the handles and settings that they
+/// need.
 #[derive(Clone)]
 pub struct StepExecutor {
-    /// The database.
     pub engine: Arc<dyn DatabaseCapabilities>,
-    /// The fencer.
+    /// Handle to the fencer, which starts and stops the server.
     pub guard: FencerHandle,
-    /// This instance.
+    /// Name of this instance.
     pub me: InstanceName,
-    /// The machine's input for the step that runs.
+    /// The state machine's input for the current step.
     pub input: StepInput,
     /// The host's rules for declared settings.
     pub host_rules: crate::host_rules::HostRules,
-    /// This start of the agent has written the declared settings, or has tried to.
+    /// Becomes true once this agent process has written the declared settings, or has tried to.
     pub has_settings: tokio::sync::watch::Receiver<bool>,
-    /// Where the instances are.
+    /// The declared instances of the service, with their addresses.
     pub declared_instances: Vec<InstanceSpec>,
-    /// The hosts of the outside primary that the service follows, each with its name.
+    /// The address and name of each host of the external primary that the service follows.
     pub external_hosts: Vec<(String, InstanceName)>,
-    /// The log has granted the role by a takeover from such a primary.
+    /// True if the Raft log has granted the primary role through a takeover from the external
+    /// primary.
     pub is_taken_over: bool,
-    /// The host shuts down.
+    /// True if the host is shutting down.
     pub is_host_stopping: bool,
-    /// An operator allowed the removal of the outdated copy before a new one is made.
+    /// True if an operator has allowed the outdated data to be removed before a new clone is made.
     pub may_discard_data: bool,
-    /// The standbys from which a new copy is made, if one of them streams.
+    /// The standbys to clone from, if one of them is streaming.
     pub clone_sources: Vec<InstanceName>,
-    /// The other standbys to clone; `None`: instances differ, so only the primary has the right data.
+    /// Other standbys that can be cloned. `None` if the instances' data differs, so that only the
+    /// primary may be cloned.
     pub near_sources: Option<Vec<InstanceName>>,
     /// No clone uses a backup that ended at this time or earlier.
     pub backups_suspect_until: Option<regent_core::time::WallMs>,
     /// Where progress is reported.
     pub reports: mpsc::UnboundedSender<TaskReport>,
-    /// What PostgreSQL writes to its own log.
+    /// Path of the PostgreSQL server log.
     pub log_path: std::path::PathBuf,
-    /// The data directory.
     pub data_dir: std::path::PathBuf,
-    /// The directory PostgreSQL starts in.
+    /// The working directory of PostgreSQL.
     pub working_dir: std::path::PathBuf,
-    /// Held by the step that is being done. One that is aborted holds it until it has let go.
+    /// Held while a step runs. An aborted step holds it until its future has been dropped.
     pub step_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The walsenders that an orderly stop does not wait for, as of the last look.
+    /// Pids of the lagging walsenders that a clean shutdown does not wait for, as of the last poll.
     pub lagging_walsenders: Vec<i32>,
-    /// This instance as a member of a site.
+    /// This instance's state as a member of a site (one half of an active-active pair).
     pub(crate) member: Arc<SiteMember>,
-    /// The order for that site; `None`: the service is none.
+    /// The coordinators' desired state for the site. `None` if the service is not part of an
+    /// active-active pair.
     pub site: Option<SiteOrder>,
 }
 
 impl FencerHandle {
-    /// The fencer feeds its watchdog until the timeout before the deadline, so a lease that is not
-    /// longer than that would end in a reset of a machine that is well.
+    /// Returns the deadline, after checking that it is set and further away than the watchdog's
+    /// timeout. The fencer stops feeding the watchdog one timeout before the deadline, so a shorter
+    /// lease would reset a healthy host.
     pub(crate) fn validate_deadline(
         &self,
         action: &'static str,
@@ -150,7 +160,7 @@ impl ServerProcess for FencerHandle {
         use regent_fencer::FencerClientError;
         use regent_fencer::wire::FencerRefusal;
         match self.signal(SignalTarget::Inside(pid), ServerSignal::Terminate).await {
-            // Gone already.
+            // The process has already exited.
             Err(crate::guard::GuardError::Client(FencerClientError::Refused(
                 FencerRefusal::CannotSignal(_),
             ))) => Ok(()),
@@ -159,14 +169,14 @@ impl ServerProcess for FencerHandle {
     }
 }
 
-/// The position where a WAL ends that was not read. Its epoch stays unknown: only the instance that
-/// wrote the WAL knows it.
+/// Builds a position from the end of WAL whose records were not read. The epoch is left unknown,
+/// because only the instance that wrote the WAL knows it.
 fn position_without_epoch(end: Lsn, timeline: u32) -> Position {
     Position { epoch: Epoch::NONE, end, timeline }
 }
 
 impl StepExecutor {
-    /// Does it.
+    /// Executes one step, after any earlier step has finished writing.
     ///
     /// # Errors
     /// [`StepError`].
@@ -175,8 +185,9 @@ impl StepExecutor {
         step: &AgentStep,
         arm: Option<FencerDeadline>,
     ) -> Result<StepResult, StepError> {
-        // The declaration may have changed while the host was away, and a start counts as its restart. A
-        // primary gets its names before its start, and the deadline of that start must not wait.
+        // Wait for the declared settings. They may have changed while the host was down, and this
+        // start counts as the restart that applies them. A primary waits in the earlier `SetNames`
+        // step, so that the wait does not use up the deadline of its start.
         if matches!(step, AgentStep::StartStandby(_) | AgentStep::SetNames(_))
             && !self.guard.is_running()
         {
@@ -185,13 +196,14 @@ impl StepExecutor {
         }
         let _turn = self.step_lock.lock().await;
         if !matches!(step, AgentStep::Kill) {
-            // What an aborted step still writes comes first (S2): an end must not wait for a disk.
+            // Let an aborted step finish its writes first, to protect commit durability (S2). A
+            // kill is exempt, because it must not wait for a disk.
             self.engine.wait_for_cancelled_writes().await;
         }
         let done = self.dispatch(step, arm).await;
         if done.is_err() && matches!(step, AgentStep::StartStandby(_) | AgentStep::StartPrimary) {
-            // Whether it runs all the same is asked, not remembered: what the fencer said last may be
-            // older than the end that this start follows.
+            // Ask the fencer whether the server is running despite the error. The cached status may
+            // predate the stop that preceded this start.
             let _ = self.guard.refresh_status().await;
         }
         done
@@ -249,7 +261,8 @@ impl StepExecutor {
         }
     }
 
-    /// What lies on disk after a step that may have left it half done; as long as that takes.
+    /// Inspects the data directory after a step that may have been interrupted. Retries until it
+    /// succeeds.
     pub async fn inspect(&self) -> DataDirInspection {
         drop(self.step_lock.lock().await);
         self.engine.wait_for_cancelled_writes().await;
@@ -276,7 +289,8 @@ impl StepExecutor {
         Ok(StepResult::Ended { is_proven: proven })
     }
 
-    /// Without standbys an orderly stop could wait for them. After a checkpoint the next start is short.
+    /// Kills an isolated primary, because a clean shutdown could wait for its unreachable standbys.
+    /// A checkpoint first keeps the next start short.
     async fn kill_isolated_primary(&self) -> Result<StepResult, StepError> {
         tracing::warn!(
             "this primary is cut off and must not serve clients; killing PostgreSQL so that \
@@ -294,7 +308,8 @@ impl StepExecutor {
 
     async fn shut_down(&self) -> Result<StepResult, StepError> {
         let doing = "shutting down";
-        // Clients are sent away by the fast stop; the checkpoint before it makes that short.
+        // The fast shutdown disconnects the clients, so run a checkpoint first to keep the outage
+        // short.
         let now = regent_fencer::clock::now();
         if self.input.checkpointed_at.is_none_or(|at| now.since(at) > RECENT_CHECKPOINT_AGE) {
             self.engine.checkpoint(SHUTDOWN_TIMEOUT).await.map_err(failed("checkpoint"))?;
@@ -302,10 +317,12 @@ impl StepExecutor {
         let _memory = self.guard.postmaster_pid().await.and_then(pin_shared_memory);
         let stopped = self.stop_primary(SHUTDOWN_TIMEOUT).await;
         let proven = stopped.map_err(failed(doing))?;
-        // Where it ended is read while it is closed on disk; neither needs the other.
+        // Reading the final WAL position and reconfiguring the server as a detached standby are
+        // independent, so they run concurrently.
         let (clean, closed) =
             tokio::join!(self.engine.clean_stop(), self.engine.persist_detached_standby());
-        // It is over, whether its end can be read at once or not: then it is looked for later.
+        // The server has stopped even if its final position cannot be read now. A later step finds
+        // the position.
         let clean = clean.unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
@@ -318,12 +335,13 @@ impl StepExecutor {
         Ok(StepResult::Stopped { is_proven: proven, clean, is_closed: closed.is_ok() })
     }
 
-    /// Stops a primary that starts again as one. What lies on disk stays a primary's, and is closed as after
-    /// a crash.
+    /// Stops a primary that will start again as the primary. Its data directory remains a
+    /// primary's, and is treated as after a crash.
     async fn restart_primary(&self) -> Result<StepResult, StepError> {
         let doing = "restarting the primary";
         match self.engine.checkpoint(SHUTDOWN_TIMEOUT).await {
-            // The checkpoint only shortens the stop, and the restart may be the cure.
+            // The checkpoint only shortens the shutdown, and the restart may be what fixes the
+            // logins.
             Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_))) => {
                 tracing::warn!(
                     %error,
@@ -368,12 +386,12 @@ impl StepExecutor {
         Ok(Upstream { host, port, me, slot: Some(self.me.to_string()) })
     }
 
-    /// Whether this is a host of an outside primary.
+    /// True if `name` refers to a host of the external primary.
     pub(crate) fn is_external_host(&self, name: &InstanceName) -> bool {
         self.external_hosts.iter().any(|(_, it)| it == name)
     }
 
-    /// Where another instance is.
+    /// Returns the host and port of another instance or of an external host.
     pub(crate) fn source(&self, name: &InstanceName) -> Result<SourceServer, StepError> {
         let (host, port) = self.address(name)?;
         Ok(SourceServer { host, port })
@@ -436,7 +454,8 @@ impl StepExecutor {
     async fn start_primary(&self, arm: Option<FencerDeadline>) -> Result<StepResult, StepError> {
         let doing = "starting as primary";
         let arm = self.guard.validate_deadline(doing, arm)?;
-        // No standby matches these names. So nothing is acknowledged until the set is confirmed.
+        // No standby matches this `synchronous_standby_names`, so no commit is acknowledged until
+        // the real set is confirmed.
         let start = StartAs::Primary { names: SyncNames::Blocked };
         let after = self.start(&start, StartDeadline::Until(arm)).await?;
         Ok(StepResult::StartedPrimary { after })
@@ -493,8 +512,8 @@ impl StepExecutor {
     }
 
     async fn ensure_slots(&self) -> Result<StepResult, StepError> {
-        // Perhaps no node has named the other instances yet, or a slot cannot be made. Neither may
-        // keep a primary from serving. `slots` looks after them from here on.
+        // The other instances may not be known yet, or a slot may fail to be created. Neither may
+        // keep a primary from serving, and the `slots` module retries in the background.
         let others = crate::roster::peer_names(&self.declared_instances, &self.me);
         if !others.is_empty()
             && let Err(error) = self.engine.ensure_slots(&others, QUICK_STEP_TIMEOUT).await
@@ -513,7 +532,8 @@ impl StepExecutor {
         arm: Option<FencerDeadline>,
     ) -> Result<StepResult, StepError> {
         let action = "promoting";
-        // O2: the service was deleted, and declared again without its source.
+        // Enforce the external takeover approval rule (O2). This case arises if the service was
+        // deleted, and then declared again without its external primary.
         if self.engine.is_external_copy() && !self.is_taken_over {
             let why = "the data is a copy of an external primary, which may still accept writes: \
                 declare the service with policy.follow, and run `regent takeover`";
@@ -551,7 +571,8 @@ impl StepExecutor {
         Ok(StepResult::Gated(epoch))
     }
 
-    /// The bound on a step that needs a login. It grows with each failure, because logins may be slow.
+    /// Returns the timeout for a step that needs a login. It grows with each failure, because
+    /// logins may be slow.
     pub(crate) fn login_step_timeout(&self) -> Duration {
         QUICK_STEP_TIMEOUT * (1 + self.input.failure_count.min(3))
     }
@@ -609,7 +630,8 @@ impl StepExecutor {
         Ok(StepResult::Closed)
     }
 
-    /// A promotion does not wait for readers that cannot be sent away.
+    /// Disconnects a standby's readers before its promotion. If that fails, kills the server, so
+    /// that the promotion does not wait for them.
     async fn disconnect_readers(&self) -> Result<StepResult, StepError> {
         match self.engine.close_clients(&self.guard, DISCONNECT_READERS_TIMEOUT).await {
             Ok(()) => Ok(StepResult::Closed),

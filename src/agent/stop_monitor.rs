@@ -1,4 +1,5 @@
-//! Measures and explains the ends that the fencer reports (protocol.md C6).
+//! Measures how long the fencer took to stop the server, for the lease timing budget (C6), and
+//! explains in the log when the kernel has killed the fencer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,14 +10,16 @@ use regent_fencer::{FencerStatus, StopRecord};
 
 use crate::fence_timing::{FenceTimings, MeasuredBy};
 
-/// Measures how long each end took that the fencer reports. That includes ends without an order.
+/// Measures each server stop that the fencer reports, including stops that the agent did not
+/// request.
 pub(crate) struct StopMonitor {
     pub timings: FenceTimings,
     pub status: Arc<Mutex<FencerStatus>>,
 }
 
 impl StopMonitor {
-    /// Logs why the fencer may be gone: a fencer that is killed cannot say so itself.
+    /// Logs an error if the kernel's deadline has killed the fencer, which a killed fencer cannot
+    /// report itself.
     pub fn log_kernel_kill(&self) {
         let kernel = self.status.lock().kernel;
         let until_us = kernel.and_then(|kernel| kernel.until_us);
@@ -33,7 +36,7 @@ impl StopMonitor {
     pub fn measure(&self, receipt: &StopRecord) {
         let (since, what) = match receipt.reason {
             TerminationReason::Stop(_) => (receipt.killed_at, "the agent's request"),
-            // A fencer that gets no time notices late.
+            // Measure from the deadline itself, because a CPU-starved fencer notices it late.
             TerminationReason::Deadline => {
                 let until = self.status.lock().lease.until;
                 let until = until.filter(|until| until.is_before(receipt.killed_at));

@@ -1,18 +1,20 @@
-//! An orderly stop of a primary that waits only for what the next primary needs. Clients are refused
-//! meanwhile, and a stop that takes too long ends in a kill and a failover.
+//! Shuts down a primary cleanly, waiting only for what the next primary needs. Clients are refused
+//! meanwhile, and a shutdown that takes too long ends in a kill and a failover.
 //!
-//! PostgreSQL by itself waits for six more things:
+//! PostgreSQL normally also waits for the following, which this module cuts short:
 //!
-//! - **Each standby** gets all WAL, however slow its line is. A standby whose stream is ended gets the rest
-//!   from the next primary.
-//! - **The other site of a pair** confirms each commit, an ocean away. The next primary sends the rest.
-//! - **Each other receiver of WAL** confirms everything. A logical consumer may do that once a minute.
-//! - **The archiver** saves the last segment, however long its command takes.
-//! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up
-//!   to version 17 the server waits for these: for the round trips of a far client, and for a minute if a
-//!   client says nothing.
-//! - **The kernel** frees the shared memory page by page before the postmaster can exit. That takes about
-//!   0.25 s for each GB of `shared_buffers` in use.
+//! - **Every standby** receives all WAL, however slow its link is. A disconnected standby gets the
+//!   rest from the next primary.
+//! - **The other site** (the other half of an active-active pair) confirms every commit, possibly
+//!   from another continent. The next primary sends the rest.
+//! - **Every other WAL receiver** confirms all WAL. A logical consumer may do that only once a
+//!   minute.
+//! - **The archiver** archives the last segment, however long its command takes.
+//! - **Every connection made during the shutdown** gets a backend, only to be refused. Up to
+//!   version 17 the server waits for these backends: for the round trips of a distant client, or
+//!   for a minute if the client sends nothing.
+//! - **The kernel** frees the shared memory page by page before the postmaster can exit. That takes
+//!   about 0.25 s per GB of `shared_buffers` in use.
 
 use std::fs::File;
 use std::time::Duration;
@@ -25,27 +27,31 @@ use crate::children;
 use crate::guard::GuardError;
 use crate::steps::StepExecutor;
 
-/// A switchover begins when its candidate is less than a second behind, so that one has everything by then.
+/// How long the shutdown waits for lagging standbys and the archiver. A switchover begins when its
+/// candidate is less than a second behind, so the candidate has all WAL by then.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(1_200);
-/// A start waits so long for the memory of the last server. The kernel frees about 240 GB in that time.
+/// How long a server start waits for the previous server's shared memory to be freed. The kernel
+/// frees about 240 GB in this time.
 const MEMORY_FREE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A receiver that is no instance has so long to confirm the last WAL.
+/// How long a WAL receiver that is not an instance of the service has to confirm the last WAL.
 const OTHER_RECEIVER_GRACE: Duration = Duration::from_millis(200);
-/// The same if the host stops and no switchover is prepared. A service that follows this one needs the
-/// shutdown checkpoint to take over without a loss.
+/// The longer grace period for such receivers when the host shuts down and no switchover is
+/// prepared. A service that follows this one needs the shutdown checkpoint for a lossless takeover.
 const HOST_STOP_RECEIVER_GRACE: Duration = Duration::from_secs(10);
-/// So much WAL is on its way to a sound standby at any time.
+/// A standby counts as lagging only beyond this many bytes, because this much WAL can be in flight
+/// to a healthy one.
 const LAG_THRESHOLD_BYTES: u64 = 1 << 20;
-/// Between two signals to a process that must end.
+/// Interval between signals to a process that must exit.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(30);
-/// Between two looks at the processes that are left.
+/// Interval between checks of the remaining server processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// Locked while this process keeps the shared memory of a server allocated.
 static SHARED_MEMORY_LOCK: Mutex<()> = Mutex::const_new(());
 
 impl StepExecutor {
-    /// Stops the primary in order, and ends all of it after `within`. Returns whether its end is proven.
+    /// Shuts the primary down cleanly, and kills it after `within`. Returns true if the server is
+    /// proven to have stopped.
     pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, GuardError> {
         let postmaster = self.guard.postmaster_pid().await;
         let before = postmaster.map(children::pids).unwrap_or_default();
@@ -69,7 +75,8 @@ impl StepExecutor {
         }
     }
 
-    /// Ends a server whose last checkpoint is written and sent, and which only waits for its archiver.
+    /// Forces an immediate shutdown once the shutdown checkpoint is written and sent, and the
+    /// server waits only for its archiver.
     async fn stop_waiting_for_archiver(&self) {
         tokio::time::sleep(SHUTDOWN_GRACE).await;
         while !(waits_for_archiver(&self.guard.children().await.unwrap_or_default())
@@ -103,7 +110,8 @@ pub(crate) fn pin_shared_memory(postmaster: i32) -> Option<oneshot::Sender<()>> 
     Some(kept)
 }
 
-/// Waits until the memory of [`keep_memory`] is free. The host may have no room for two servers.
+/// Waits until the memory held by [`pin_shared_memory`] is freed, because the host may not have
+/// enough memory for two servers.
 pub(crate) async fn wait_for_memory_release() {
     if tokio::time::timeout(MEMORY_FREE_TIMEOUT, SHARED_MEMORY_LOCK.lock()).await.is_err() {
         tracing::warn!(
@@ -113,15 +121,16 @@ pub(crate) async fn wait_for_memory_release() {
     }
 }
 
-/// The address ranges of anonymous shared memory in `/proc/PID/maps`. Huge pages are few, and are left out.
-/// So is the System V segment, by which a new server looks for processes of the old one.
+/// Returns the address ranges of anonymous shared memory in `/proc/PID/maps`. Huge pages are
+/// skipped because there are few of them. The System V segment is skipped because a new server uses
+/// it to detect processes of the old one.
 fn anonymous_shared_ranges(maps: &str) -> impl Iterator<Item = &str> {
     let lines = maps.lines().filter(|line| line.ends_with(" /dev/zero (deleted)"));
     lines.filter_map(|line| line.split(' ').next())
 }
 
-/// The processes that stream to an instance which is far behind the best one. A stream that has not answered
-/// yet is the furthest behind.
+/// Returns the pids of the walsenders whose standby is far behind the most advanced one. A standby
+/// that has not reported a flush position counts as furthest behind.
 pub(crate) fn lagging_walsenders(senders: &[WalSenderProcess]) -> Vec<i32> {
     let streams =
         || senders.iter().filter(|one| one.uses_replication_role() && one.state != "backup");
@@ -130,7 +139,8 @@ pub(crate) fn lagging_walsenders(senders: &[WalSenderProcess]) -> Vec<i32> {
     streams().filter(|one| best - flushed(one) > LAG_THRESHOLD_BYTES).map(|one| one.pid).collect()
 }
 
-/// These streams cannot come back, because a server that stops refuses new ones.
+/// Terminates the lagging walsenders after a grace period. Their standbys cannot reconnect, because
+/// a stopping server refuses new connections.
 async fn terminate_lagging_walsenders(laggards: &[i32], server: &dyn ServerProcess) {
     tokio::time::sleep(SHUTDOWN_GRACE).await;
     for pid in laggards {
@@ -139,8 +149,8 @@ async fn terminate_lagging_walsenders(laggards: &[i32], server: &dyn ServerProce
             "a lagging standby would delay the shutdown; disconnecting the standby"
         );
     }
-    // After the first signal a walsender tries to tell its standby, and waits for the same full socket. The
-    // second signal ends that wait.
+    // After the first signal, a walsender tries to notify its standby and blocks on the same full
+    // socket. The second signal ends that wait.
     while !laggards.is_empty() {
         for pid in laggards {
             if let Err(error) = server.terminate(*pid).await {
@@ -151,7 +161,8 @@ async fn terminate_lagging_walsenders(laggards: &[i32], server: &dyn ServerProce
     }
 }
 
-/// Ends the streams to the other site, as long as the stop lasts.
+/// Keeps terminating the walsenders that stream to the other site, for as long as the shutdown
+/// lasts.
 async fn terminate_site_walsenders(is_site: bool, server: &dyn ServerProcess) {
     if !is_site {
         return;
@@ -171,7 +182,8 @@ fn waits_for_archiver(children: &[PostmasterChild]) -> bool {
     has(": archiver") && !has(": walsender ")
 }
 
-/// Ends the streams of receivers that are no instances, if they have not confirmed the last WAL soon.
+/// After `within`, terminates the remaining walsenders that do not stream to an instance of the
+/// service.
 async fn terminate_other_walsenders(within: Duration, server: &dyn ServerProcess) {
     tokio::time::sleep(within).await;
     let mut logged_pids = Vec::new();
@@ -193,8 +205,8 @@ async fn terminate_other_walsenders(within: Duration, server: &dyn ServerProcess
     }
 }
 
-/// Waits until the processes of `before` the stop have ended. Until then each client is told why it is
-/// refused, and goes on to its next host.
+/// Terminates the backends that were forked during the shutdown, once the processes in `before`
+/// have exited. Until then each new client gets a proper refusal, and tries its next host.
 async fn terminate_late_backends(
     postmaster: Option<i32>,
     before: &[i32],
@@ -204,20 +216,20 @@ async fn terminate_late_backends(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now = children::pids(postmaster);
-        // The logger stays to the end.
+        // One old process may remain, because the logger runs until the end.
         let old = now.iter().filter(|pid| before.contains(pid)).count();
         if old > 1 || old == now.len() {
             continue;
         }
         for pid in late_backends(&server.children().await.unwrap_or_default()) {
-            // It may have ended by itself, or the server may have.
+            // Ignore errors, because the process or the whole server may have exited already.
             let _ = server.terminate(pid).await;
         }
     }
 }
 
-/// The processes that only refuse a connection, if nothing else is left that does any work. They never get
-/// a title of their own.
+/// Returns the backends that exist only to refuse a connection, provided that no working process
+/// remains. Such backends never set a process title.
 fn late_backends(children: &[PostmasterChild]) -> Vec<i32> {
     let is_titled = |child: &&PostmasterChild| child.title.starts_with("postgres: ");
     if children.iter().filter(is_titled).any(|child| !child.title.ends_with(": logger")) {

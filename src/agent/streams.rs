@@ -1,20 +1,22 @@
-//! Sorts the streams of WAL that this server sends (D18). [`regent_core::agent::streams`] judges them.
+//! Classifies this server's walsenders for the replication stream identity rule (D18).
+//! [`regent_core::agent::streams`] decides who owns each stream.
 
 use regent_core::agent::streams::{ReplicationConnection, StreamNames, StreamOwner};
 use regent_core::id::InstanceName;
 use regent_core::role::observe::WalSenderStatus;
 use regent_core::spec::InstanceSpec;
 
-/// The streams of one look.
+/// The walsenders of one observation, grouped by owner.
 #[derive(Default)]
 pub(crate) struct ClassifiedStreams {
-    /// Those of instances.
+    /// The genuine streams of the service's instances.
     pub genuine: Vec<WalSenderStatus>,
-    /// Those that use the name or the slot of an instance, with that instance.
+    /// Streams that wrongly use the name or the slot of an instance, each with that instance.
     pub foreign: Vec<(ReplicationConnection, InstanceName)>,
 }
 
-/// Tells the streams of instances from the others.
+/// Separates the genuine streams of the service's instances from streams that use their name or
+/// slot.
 pub(crate) fn classify(
     senders: &[regent_engine::WalSenderProcess],
     names: &StreamNames,
@@ -23,7 +25,8 @@ pub(crate) fn classify(
     let known = declared.iter().map(|one| &one.name).chain(names.instances());
     let instances: Vec<InstanceName> = known.cloned().collect();
     let mut streams = ClassifiedStreams::default();
-    // A session acknowledges nothing before its stream has begun, and holds no slot until then.
+    // Skip walsenders that have not begun streaming, because they acknowledge nothing and hold no
+    // slot yet.
     for sender in senders.iter().filter(|it| !matches!(it.state.as_str(), "startup" | "backup")) {
         // Before its first instruction the agent may know an instance only by the name of its stream.
         let mut candidates = instances.iter().cloned().chain(sender.name.parse().ok());

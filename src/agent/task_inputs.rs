@@ -1,4 +1,5 @@
-//! Passes the machine's state on to the steps and to the tasks beside the loop.
+//! Passes the state of the agent's state machine on to the step executor and the PostgreSQL
+//! background tasks.
 
 use regent_core::agent::machine::{AgentEvent, AgentMachine};
 use regent_core::agent::messages::Instruction;
@@ -19,7 +20,7 @@ use crate::site::SiteRole;
 use crate::steps::StepExecutor;
 use crate::{external_primary, health, slots};
 
-/// Wakes the task only for another value.
+/// Sends `value` to a task, but wakes the task only if the value has changed.
 fn send_if_changed<T: PartialEq>(input: &watch::Sender<T>, value: T) {
     input.send_if_modified(|now| {
         let differs = *now != value;
@@ -28,7 +29,7 @@ fn send_if_changed<T: PartialEq>(input: &watch::Sender<T>, value: T) {
     });
 }
 
-/// The copies with which a verification compares this primary.
+/// Returns the servers with which a data verification compares this primary.
 fn verification_targets(
     instruction: &Instruction,
     order: &VerifyOrder,
@@ -66,7 +67,7 @@ fn verification_targets(
 }
 
 impl ManagedPostgres {
-    /// Another instruction is in force.
+    /// Updates the step executor and the tasks after a new instruction from the coordinators.
     pub(crate) fn reconfigure(&mut self, machine: &AgentMachine) {
         let Some(instruction) = machine.instruction() else { return };
         let (tools, me) = (&mut self.executor, machine.me());
@@ -125,7 +126,7 @@ impl ManagedPostgres {
         );
     }
 
-    /// After each event.
+    /// Updates the inputs of the background tasks. The main loop calls this after each event.
     pub(crate) fn update_task_inputs(&mut self, machine: &AgentMachine) {
         let (tools, local, instruction) = (&self.executor, machine.local(), machine.instruction());
         tools.declared_instances.iter().for_each(|one| regent_names::prefetch(&one.address));
@@ -210,7 +211,8 @@ impl ManagedPostgres {
         }
     }
 
-    /// Passes the site's order on. Returns the findings of the site's loops that the log lacks.
+    /// Passes the desired state of the site (one half of an active-active pair) to its tasks.
+    /// Returns their findings that are not yet in the Raft log.
     pub(crate) fn update_site_tasks(&mut self, machine: &AgentMachine) -> Option<AgentEvent> {
         let site = machine
             .instruction()

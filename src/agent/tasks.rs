@@ -1,4 +1,4 @@
-//! The tasks around PostgreSQL, as the loop addresses them.
+//! The channels through which the agent's main loop controls its PostgreSQL background tasks.
 
 use regent_core::id::Revision;
 use regent_engine::DeclaredSettings;
@@ -7,19 +7,19 @@ use tokio::sync::watch;
 use crate::cutover::CutoverHandle;
 use crate::{health, slots};
 
-/// The inputs of the tasks.
+/// The input channel of each PostgreSQL background task.
 pub(crate) struct TaskChannels {
-    /// Asks for own commits under this set.
+    /// Requests synchronous test commits under this revision of the set of synchronous standbys.
     pub test_commits: watch::Sender<Option<Revision>>,
-    /// Asks for own commits that wait for no standby.
+    /// Requests asynchronous commits, which wait for no standby.
     pub async_commits: watch::Sender<bool>,
-    /// Asks for a checkpoint, for this switchover.
+    /// Requests the checkpoints that prepare this switchover.
     pub prepare_switchover: watch::Sender<Option<Revision>>,
     /// The slots that a role change will need.
     pub slots: watch::Sender<Option<slots::SlotTopology>>,
     /// The settings that the service declares.
     pub settings: watch::Sender<Option<DeclaredSettings>>,
-    /// The inputs of the application's checks.
+    /// The input of the application-level health checks.
     pub health: watch::Sender<Option<health::HealthCheckTarget>>,
     pub peers: watch::Sender<crate::peer_logins::PeerAddresses>,
     pub external_primary: crate::external_primary::ExternalPrimaryChannels,

@@ -1,5 +1,5 @@
-//! The common beat of the agent's senses. Waking a process costs more than most looks do, so all of them
-//! look at the same instants.
+//! The shared tick for the agent's periodic probes. Waking the process costs more than most probes
+//! do, so all of them run at the same instants. The tick slows down while the agent is idle.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ use regent_rpc::clock::{Clock as _, SystemClock, since_aligned_report};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// A time of the core, for a timer.
+/// Converts the core's `Micros` to a `Duration`.
 pub const fn duration(time: Micros) -> Duration {
     Duration::from_micros(time.0)
 }
 
-/// The beat; clones share it.
+/// The tick that aligns the agent's periodic work. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Ticker {
     origin: Instant,
     busy_interval: Duration,
     idle_interval: Duration,
-    /// The tempo, and whether test commits may be seldom.
+    /// The current polling mode, and whether test commits may be infrequent.
     poll_mode: watch::Sender<(PollingMode, bool)>,
 }
 
 impl Ticker {
-    /// A beat of `every`, which slows down while the agent is calm.
+    /// Creates a ticker with the interval `every`, which slows down while the agent is idle.
     pub fn new(busy_interval: Duration) -> Self {
         let idle_interval =
             duration(idle_polling::idle_report_interval(crate::local::micros(busy_interval)));
@@ -37,29 +37,30 @@ impl Ticker {
         }
     }
 
-    /// The same beat at the instants of the other agents of `service`.
+    /// Aligns the ticks with those of the other agents of `service`.
     pub fn aligned_with_service(self, service: &str) -> Self {
         let since = since_aligned_report(service, SystemClock.wall());
         let origin = Instant::now().checked_sub(duration(since));
         Self { origin: origin.unwrap_or(self.origin), ..self }
     }
 
-    /// The loop says whether anything happens.
+    /// Sets the polling mode that the agent's main loop has chosen.
     pub fn set_poll_mode(&self, poll_mode: PollingMode, commits_seldom: bool) {
         self.poll_mode.send_replace((poll_mode, commits_seldom));
     }
 
-    /// Whether the agent is calm or rests.
+    /// True if the agent polls at a reduced rate because nothing is happening.
     pub fn is_idle(&self) -> bool {
         self.poll_mode.borrow().0 != PollingMode::Busy
     }
 
-    /// The time between two reports, if the agent rests.
+    /// Returns the interval between reports during idle polling, or `None` if the agent reports at
+    /// every tick.
     pub fn idle_report_interval(&self) -> Option<Duration> {
         self.poll_mode.borrow().0.idle_polling_interval().map(duration)
     }
 
-    /// Returns when the agent does not rest.
+    /// Waits until the agent is not in idle polling.
     pub async fn wait_until_active(&self) {
         let _ = self
             .poll_mode
@@ -68,17 +69,18 @@ impl Ticker {
             .await;
     }
 
-    /// Returns when test commits must be frequent.
+    /// Waits until test commits must be frequent.
     pub async fn wait_for_frequent_commits(&self) {
         let _ = self.poll_mode.subscribe().wait_for(|(_, seldom)| !seldom).await;
     }
 
-    /// Waits until the last beat within `about`.
+    /// Sleeps until the last tick within `about` from now.
     pub async fn pause(&self, about: Duration) {
         sleep_until(self.last_tick_within(about)).await;
     }
 
-    /// Waits for `awake`, and then on up to `resting` as long as the agent rests.
+    /// Sleeps for about `awake`, and for up to `resting` in total while the agent is in idle
+    /// polling.
     pub async fn pause_adaptive(&self, awake: Duration, resting: Duration) {
         let (least, most) = (self.last_tick_within(awake), self.last_tick_within(resting));
         if timeout_at(most, self.wait_until_active()).await.is_ok() {
@@ -86,28 +88,29 @@ impl Ticker {
         }
     }
 
-    /// The time between two beats while something happens.
+    /// Returns the tick interval of a busy agent.
     pub fn busy_interval(&self) -> Duration {
         self.busy_interval
     }
 
-    /// The time between two beats now.
+    /// Returns the current tick interval.
     pub fn period(&self) -> Duration {
         if self.is_idle() { self.idle_interval } else { self.busy_interval }
     }
 
-    /// The next beat.
+    /// Returns the time of the next tick.
     pub fn next_tick(&self) -> Instant {
         self.last_tick_within(self.period())
     }
 
-    /// The beat of the next report.
+    /// Returns the tick at which the next report is due.
     pub fn next_report(&self) -> Instant {
         let every = self.idle_report_interval().unwrap_or(self.period());
         self.last_before(Instant::now() + every, every)
     }
 
-    /// The last beat within `most` from now. If the beat is slower than that, the end of `most`.
+    /// Returns the last tick within `most` from now, or the end of `most` if the tick interval is
+    /// longer than that.
     pub fn last_tick_within(&self, most: Duration) -> Instant {
         let (end, period) = (Instant::now() + most, self.period());
         if period > most { end } else { self.last_before(end, period) }

@@ -1,6 +1,6 @@
-//! Runs the verifications that the nodes order, beside the agent's loop.
+//! Runs the data verifications that the coordinators request, in a background task.
 //!
-//! The keys of the rows that differ stay in this process, until a node asks for them on behalf of an
+//! The keys of rows that differ stay in this process until a coordinator requests them for an
 //! operator.
 
 use std::collections::BTreeMap;
@@ -16,17 +16,19 @@ use tokio::sync::{mpsc, watch};
 
 use crate::report::TaskReport;
 
-/// Each report of progress is an entry of the log. They become rarer in a long run.
+/// Minimum and maximum interval between progress reports. Each report is a Raft log entry, so they
+/// become rarer during a long run.
 const PROGRESS_INTERVAL_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(15)];
 
-/// An order, with the copies that it means or the reason why there are none.
+/// A verification request, with the servers to compare or the reason why there are none.
 pub(crate) type VerificationJob = (VerifyOrder, Result<VerifyTargets, String>);
 
-/// The loop's side.
+/// The main loop's handle to the verification worker.
 #[derive(Default)]
 pub(crate) struct Verifications {
     pub job: watch::Sender<Option<VerificationJob>>,
-    /// The keys of the newest verification of the service, and of its pair.
+    /// The keys of the differing rows from the latest verification of the service, and of its
+    /// active-active pair.
     keys: Arc<Mutex<BTreeMap<ServiceName, (Revision, DifferingRowKeys)>>>,
 }
 
@@ -36,7 +38,8 @@ impl Verifications {
         all.values().find(|(of, _)| *of == id).map(|(_, keys)| keys.clone()).unwrap_or_default()
     }
 
-    /// The worker. It drops a comparison, and with it all sessions, as soon as its order ends.
+    /// Returns the worker's future. The worker aborts a comparison, and closes its sessions, as
+    /// soon as the request is withdrawn or replaced.
     pub fn worker(
         &self,
         engine: Arc<dyn Verifier>,

@@ -1,8 +1,9 @@
-//! The volume that holds the instance, where the configuration names one by `volume_id`.
+//! Detects that an instance runs on a copy of its volume, if the configuration sets `volume_id`.
 //!
-//! A copy of a volume lacks commits that the instance has acknowledged since. Its boot counter shows that
-//! only if the agent has restarted meanwhile. So a copy gets another disk id, and the nodes quarantine it
-//! (protocol.md B). PostgreSQL does not start before the nodes have judged that id.
+//! A copy lacks the commits that the instance has acknowledged since the copy was made. The start
+//! counter rule (B3) detects that only if the agent restarted in between. A copy therefore gets a
+//! new disk id, which makes the coordinators quarantine it. PostgreSQL does not start before the
+//! coordinators have validated that id.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -14,12 +15,12 @@ use regent_files::AtomicWrite;
 use crate::config::AgentConfig;
 use crate::state_file::AgentStateFile;
 
-/// In `state_dir`: one line with the id.
+/// Name of the file in `state_dir` that contains the volume id.
 const FILE: &str = "volume";
-/// What Kubernetes' `fsGroup` makes of a directory with mode 700 or 750.
+/// The mode that Kubernetes' `fsGroup` gives to a directory with mode 700 or 750.
 const FS_GROUP_MODE: u32 = 0o2770;
 
-/// The volume on which this state was written.
+/// Returns the id of the volume on which `state_dir` was written. `None` if no id is recorded.
 pub(crate) fn recorded_volume_id(state_dir: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(state_dir.join(FILE)) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
@@ -28,7 +29,8 @@ pub(crate) fn recorded_volume_id(state_dir: &Path) -> io::Result<Option<String>>
     }
 }
 
-/// Records the volume, and gives a copy another disk id.
+/// Records the volume id. If a different id was recorded, the volume is a copy and gets a new disk
+/// id.
 pub(crate) fn bind_to_volume(
     state_dir: &Path,
     id: &str,
@@ -44,7 +46,8 @@ pub(crate) fn bind_to_volume(
                  acknowledged commits; reporting it to the coordinators as a different disk, so \
                  that they do not trust its data"
             );
-            // The notebook comes first: after a crash in between, the next start still finds a copy.
+            // Write the agent state file first, so that after a crash in between, the next start
+            // still detects the copy.
             notes.change(|book| book.disk = rand::random_range(1..=u64::MAX))?;
         }
         None => {}
@@ -52,7 +55,8 @@ pub(crate) fn bind_to_volume(
     AtomicWrite::PRIVATE.replace(&state_dir.join(FILE), format!("{id}\n").as_bytes())
 }
 
-/// Makes the directories private again that `fsGroup` has opened: PostgreSQL refuses them.
+/// Resets directories that `fsGroup` has made group-writable to mode 700, because PostgreSQL
+/// refuses them otherwise.
 pub(crate) fn repair_modes(config: &AgentConfig) {
     if config.volume_id.is_some() {
         repair(&config.postgres.data_dir, &config.state_dir);
@@ -60,7 +64,7 @@ pub(crate) fn repair_modes(config: &AgentConfig) {
 }
 
 fn repair(data_dir: &Path, state_dir: &Path) {
-    // A cutover keeps clusters beside the data directory, and may start them.
+    // A cutover keeps other data directories next to this one, and may start servers on them.
     let beside = data_dir.parent().into_iter().flat_map(entries);
     let kept = beside.filter(|dir| dir.file_stem() == data_dir.file_name());
     let own = [data_dir, state_dir].map(Path::to_owned);

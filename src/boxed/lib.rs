@@ -1,8 +1,10 @@
-//! `#[boxed]` implements a trait that `#[async_trait]` has declared, in a form that compiles faster.
+//! Provides `#[boxed]`, which implements a trait declared with `#[async_trait]` in a form that
+//! compiles faster.
 //!
-//! `async_trait` gives each method bounds such as `'life0: 'async_trait`. Under such bounds rustc keeps no
-//! proof for other methods, so each one proves `Send` again for every future and field that it reaches.
-//! Here the method only forwards, and the box is made in a function without bounds.
+//! `async_trait` gives each method bounds such as `'life0: 'async_trait`. Under such bounds rustc
+//! cannot share its trait solver cache between methods, so each method proves `Send` again for
+//! every future and field that it reaches. With `#[boxed]`, the trait method only forwards to a
+//! function without bounds, which boxes the future.
 
 use proc_macro::TokenStream;
 use quote::{format_ident, quote};
@@ -11,9 +13,9 @@ use syn::{
     FnArg, Ident, ImplItem, ItemImpl, Lifetime, ReturnType, Signature, TraitItemFn, parse_quote,
 };
 
-/// Moves the body of each `async fn` to a method of the type itself, and lets the trait's method box it.
-/// A method without a body calls the type's own method of that name. The methods take `&self` or `&mut self`,
-/// and have no generic parameters.
+/// Moves the body of each `async fn` into an inherent method, and makes the trait method return its
+/// boxed future. A method without a body calls the existing inherent method of the same name.
+/// Methods must take `&self` or `&mut self`, and must not have generic parameters.
 #[proc_macro_attribute]
 pub fn boxed(_: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
@@ -40,7 +42,8 @@ pub fn boxed(_: TokenStream, item: TokenStream) -> TokenStream {
     quote!(#own #block).into()
 }
 
-/// The function that boxes the future of `called`, and the trait's method, which forwards to that function.
+/// Generates the function that boxes the future of `called`, and the trait method that forwards to
+/// that function.
 fn generate_wrappers(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
     let name = &signature.ident;
     let boxing = format_ident!("{name}_boxed");
@@ -63,8 +66,9 @@ fn generate_wrappers(mut signature: Signature, called: &Ident) -> (ImplItem, Imp
     let returned = future(quote!('all));
     let boxer = parse_quote! {
         fn #boxing<'all>(#inputs) -> #returned {
-            // Without a method of the type itself, the call would reach the trait's and never end.
-            // A second trait makes such a call ambiguous, so that it does not compile.
+            // If the inherent method were missing, the call would resolve to the trait method and
+            // recurse forever. This second trait makes such a call ambiguous, so that it fails to
+            // compile.
             #[allow(dead_code)]
             trait TheTypeLacksThisMethod { fn #called() {} }
             impl<T> TheTypeLacksThisMethod for T {}
@@ -112,7 +116,8 @@ impl VisitMut for LifetimeNamer<'_> {
     }
 }
 
-/// Replaces `Self::Stream` with its definition, because the type's own methods cannot name it.
+/// Replaces associated types such as `Self::Stream` with their definitions, because inherent
+/// methods cannot refer to them that way.
 struct AssociatedTypeResolver<'a>(&'a ItemImpl);
 
 impl VisitMut for AssociatedTypeResolver<'_> {

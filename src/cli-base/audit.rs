@@ -1,4 +1,4 @@
-//! Reads the audit chain from a node.
+//! Reads the hash-chained audit log from a coordinator.
 
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -6,7 +6,7 @@ use regent_rpc::pb::v1;
 use crate::connect::{ClusterClient, error_from_status};
 use crate::error::CliResult;
 
-/// Hands every record to `each`, in order.
+/// Streams the requested audit records, and calls `each` for every record in order.
 pub async fn stream(
     cluster: &ClusterClient,
     request: v1::ListAuditRequest,

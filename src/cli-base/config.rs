@@ -1,4 +1,5 @@
-//! `client.toml`: a file with the global options, so that they need not be repeated.
+//! Reads `client.toml`, which stores the connection options so that they need not be repeated on
+//! every command.
 //!
 //! ```toml
 //! endpoints = ["db1:7400", "db2:7400", "db3:7400"]
@@ -7,7 +8,9 @@
 //! ca = "/etc/regent/ca.crt"
 //! trust_domain = "example.org"
 //! ```
-//! A flag or an environment variable wins over the file. Paths are relative to the file.
+//!
+//! Flags and environment variables override the file. Relative paths are resolved from the file's
+//! directory.
 
 use std::path::{Path, PathBuf};
 
@@ -16,30 +19,31 @@ use serde::Deserialize;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use regent_rpc::suggest;
 
-/// The file's content.
+/// The contents of `client.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfigFile {
-    /// `host:port` of nodes.
+    /// Addresses of the coordinators, as `host:port`.
     #[serde(default)]
     pub endpoints: Vec<String>,
-    /// Certificate chain.
+    /// Path of the client's TLS certificate chain.
     pub cert: Option<PathBuf>,
-    /// Private key.
+    /// Path of the client's private key.
     pub key: Option<PathBuf>,
-    /// Certificate authorities of the nodes.
+    /// Path of the CA certificates that verify the coordinators.
     pub ca: Option<PathBuf>,
-    /// Trust domain of the cluster.
+    /// Domain name in the identities of the cluster's certificates.
     pub trust_domain: Option<String>,
 }
 
 const KNOWN_KEYS: [&str; 5] = ["endpoints", "cert", "key", "ca", "trust_domain"];
 
 impl ClientConfigFile {
-    /// Reads the file.
+    /// Reads and parses the configuration file at `path`.
     ///
     /// # Errors
-    /// It cannot be read, is no TOML, or has a key that does not exist (with the nearest one).
+    /// Fails if the file is unreadable, is not valid TOML, or has an unknown key. For an unknown
+    /// key, the error suggests the closest valid one.
     pub fn read(path: &Path) -> CliResult<Self> {
         let what = || format!("cannot use {} as client configuration", path.display());
         let text = regent_rpc::text::read(path).or_usage(what)?;

@@ -1,7 +1,9 @@
-//! From flags, environment and `client.toml` to answers: settings, channels, and one way to ask.
+//! Resolves the connection settings from flags, environment variables and `client.toml`, and sends
+//! requests to the coordinators.
 //!
-//! [`Cluster::call`] tries the nodes in turn, through the client library's retry loop. A write carries
-//! a request id, so asking a second node after a lost answer cannot do a thing twice.
+//! `ClusterClient::call` tries the coordinators in turn, using the client library's retry loop. A
+//! write carries a request ID, so retrying it on another coordinator after a lost response cannot
+//! apply it twice.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -26,31 +28,33 @@ use crate::config::ClientConfigFile;
 use crate::context::Globals;
 use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 
-/// A request that is under way.
+/// The future of a request to the coordinators.
 pub type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = CliResult<T>> + Send + 'a>>;
 
-/// Everything needed to reach a cluster, from all sources together.
+/// The settings for connecting to a cluster, merged from flags, environment variables and
+/// `client.toml`.
 #[derive(Clone, Debug)]
 pub struct ConnectionSettings {
-    /// `host:port` of nodes.
+    /// Addresses of the coordinators, as `host:port`.
     pub endpoints: Vec<String>,
-    /// Certificate chain.
+    /// Path of the client's TLS certificate chain.
     pub cert: PathBuf,
-    /// Private key.
+    /// Path of the client's private key.
     pub key: PathBuf,
-    /// Certificate authorities of the nodes.
+    /// Path of the CA certificates that verify the coordinators.
     pub ca: PathBuf,
-    /// Trust domain of the cluster; `None`: the one of the certificate.
+    /// Domain name in the identities of the cluster's certificates. If `None`, it is taken from the
+    /// client's certificate.
     pub trust_domain: Option<String>,
-    /// How long one request may take.
+    /// Time limit for one request, including retries.
     pub timeout: Duration,
 }
 
 impl ConnectionSettings {
-    /// Puts flags and environment over the file.
+    /// Merges the settings, with flags and environment variables overriding the configuration file.
     ///
     /// # Errors
-    /// Names everything that is missing at once, and how to give it.
+    /// Fails if settings are missing. The error lists all of them and how to provide them.
     pub fn resolve(globals: &Globals) -> CliResult<Self> {
         let file = match &globals.config {
             Some(path) => ClientConfigFile::read(path)?,
@@ -90,12 +94,13 @@ impl ConnectionSettings {
     }
 }
 
-/// The nodes of a cluster, ready to be asked.
+/// The CLI's client for sending requests to a cluster's coordinators.
 #[derive(Debug)]
 pub struct ClusterClient {
     settings: ConnectionSettings,
     nodes: Vec<(String, Channel)>,
-    /// For nodes that only a hint names.
+    /// Connects to coordinators outside the configured endpoints, whose addresses another
+    /// coordinator reported.
     dialer: Dialer,
     client: Client,
     client_id: u64,
@@ -103,18 +108,18 @@ pub struct ClusterClient {
 }
 
 impl ClusterClient {
-    /// Makes channels to all endpoints; nothing is dialled yet.
+    /// Creates channels to all configured endpoints. Connections are opened on first use.
     ///
     /// # Errors
-    /// Settings are missing, or a certificate cannot be used.
+    /// Fails if settings are missing or a certificate is unusable.
     pub fn open(globals: &Globals) -> CliResult<Self> {
         Self::with_settings(ConnectionSettings::resolve(globals)?)
     }
 
-    /// The same from settings.
+    /// Creates a client from settings that are already resolved.
     ///
     /// # Errors
-    /// A certificate cannot be used, or an endpoint is no `host:port`.
+    /// Fails if a certificate is unusable or an endpoint is not `host:port`.
     pub fn with_settings(settings: ConnectionSettings) -> CliResult<Self> {
         let dialer = Dialer::new(&settings)?;
         let options = ClientOptions { timeout: settings.timeout, ..ClientOptions::default() };
@@ -124,7 +129,8 @@ impl ClusterClient {
             client => client.or_usage(|| "cannot use these endpoints".to_owned()),
         }?
         .in_turn();
-        // A random lane: two runs of this program must never share one.
+        // The client ID is random, because two runs of this program must never produce the same
+        // request ID.
         let (client_id, last_request_serial) = (rand::rng().random(), AtomicU64::new(0));
         Ok(Self {
             settings,
@@ -136,10 +142,11 @@ impl ClusterClient {
         })
     }
 
-    /// The node at this address, whether it was given or only named by another one.
+    /// Returns the address and channel of a coordinator, which need not be one of the configured
+    /// endpoints.
     ///
     /// # Errors
-    /// It is no `host:port`.
+    /// Fails if `address` is not `host:port`.
     pub fn node_at(&self, address: &str) -> CliResult<(String, Channel)> {
         match self.nodes.iter().find(|(endpoint, _)| endpoint == address) {
             Some(known) => Ok(known.clone()),
@@ -147,26 +154,26 @@ impl ClusterClient {
         }
     }
 
-    /// A connection of its own to one node.
+    /// Creates a dedicated connection to one coordinator.
     ///
     /// # Errors
-    /// It is no `host:port`.
+    /// Fails if `endpoint` is not `host:port`.
     pub fn connect(&self, endpoint: &str) -> CliResult<Channel> {
         self.dialer.channel(endpoint)
     }
 
-    /// The client library's handle on the same cluster, for leases.
+    /// Creates a client library `Client` for the same cluster, for commands that hold leases.
     ///
     /// # Errors
-    /// A certificate cannot be used, or an endpoint is no `host:port`.
+    /// Fails if a certificate is unusable or an endpoint is not `host:port`.
     pub fn client(&self) -> CliResult<Client> {
         self.client_starting_at(0)
     }
 
-    /// The same, which tries the endpoint at this place first.
+    /// Like `ClusterClient::client`, but the client tries the endpoint at index `first` first.
     ///
     /// # Errors
-    /// As [`Cluster::client`].
+    /// Same as `ClusterClient::client`.
     pub fn client_starting_at(&self, first: usize) -> CliResult<Client> {
         let mut endpoints = self.settings.endpoints.clone();
         endpoints.rotate_left(first % self.settings.endpoints.len().max(1));
@@ -175,37 +182,39 @@ impl ClusterClient {
         Client::new(&endpoints, tls, options).or_usage(|| "cannot use these endpoints".to_owned())
     }
 
-    /// The settings in force.
     pub fn settings(&self) -> &ConnectionSettings {
         &self.settings
     }
 
-    /// All nodes with their channels, for verbs that ask each of them.
+    /// Returns the address and channel of every configured coordinator, for commands that query
+    /// each one.
     pub fn nodes(&self) -> &[(String, Channel)] {
         &self.nodes
     }
 
-    /// The id of the next write: sent with every attempt of it.
+    /// Allocates the request ID for the next write. Every retry of that write must send the same
+    /// ID.
     pub fn next_request_id(&self) -> Option<v1::RequestId> {
         let serial = self.last_request_serial.fetch_add(1, Ordering::Relaxed) + 1;
         Some(v1::RequestId { client: self.client_id, serial })
     }
 
-    /// Begins the next question at another node than the last one.
+    /// Makes the next request start at a different coordinator than the previous one.
     pub fn prefer_next(&self) {
         self.client.prefer_next();
     }
 
-    /// Later requests go to this endpoint first, if it is one of the list.
+    /// Makes later requests try `endpoint` first, if it is one of the configured endpoints.
     pub fn prefer(&self, endpoint: &str) {
         self.client.prefer(endpoint);
     }
 
-    /// Asks the nodes in turn until one answers, within the timeout of the settings. `what` says
-    /// what is being done, as in "list services". Only for reads, and for writes with a request id.
+    /// Sends a request to the coordinators in turn until one responds or the timeout expires. Use
+    /// it only for reads, and for writes that carry a request ID. `what` describes the action for
+    /// error messages, as in "list services".
     ///
     /// # Errors
-    /// The first answer that is a refusal, or the last reason why no node answered.
+    /// Returns the first refusal, or the last error if no coordinator responded.
     pub fn call<Q: Message, A: Message + Default + 'static>(
         &self,
         what: &str,
@@ -215,11 +224,11 @@ impl ClusterClient {
         self.with_cli_errors(what, Safety::Read, self.client.call(Safety::Read, method, request))
     }
 
-    /// The same for an act that carries no request id: asked again only after an answer that says
-    /// that nothing was done.
+    /// Like `Self::call`, for a write without a request ID. The request is retried only after a
+    /// response that guarantees it had no effect.
     ///
     /// # Errors
-    /// As [`Self::call`]; an unknown outcome is an error too.
+    /// Same as `Self::call`. An unknown outcome is also an error.
     pub fn call_once<Q: Message, A: Message + Default + 'static>(
         &self,
         what: &str,
@@ -239,7 +248,7 @@ impl ClusterClient {
         self.with_cli_errors(what, Safety::Read, self.client.list(method, request))
     }
 
-    /// Opens a stream of answers. It fails as [`Self::call`] does.
+    /// Opens a response stream. It fails in the same cases as `Self::call`.
     pub fn stream<'a, Q: Message, A: Message + Default + Clone + 'static>(
         &'a self,
         what: &str,
@@ -249,7 +258,8 @@ impl ClusterClient {
         self.call_with(what, move |channel| method.open(channel, request))
     }
 
-    /// [`Self::call`] for an attempt that is more than one plain RPC.
+    /// Like `Self::call`, but each attempt runs a closure, for requests that are more than one
+    /// plain RPC.
     pub fn call_with<'a, T: Send + 'static, F>(
         &'a self,
         what: &str,
@@ -262,7 +272,8 @@ impl ClusterClient {
         self.with_cli_errors(what, Safety::Read, answer)
     }
 
-    /// [`Self::call_once`] for an attempt that is more than one plain RPC.
+    /// Like `Self::call_once`, but each attempt runs a closure, for requests that are more than one
+    /// plain RPC.
     pub fn call_once_with<'a, T: Send + 'static, F>(
         &'a self,
         what: &str,
@@ -295,7 +306,8 @@ fn zero_timeout_error(what: &str) -> CliError {
     CliError::unreachable(format!("cannot {what}")).because("--timeout must be greater than zero")
 }
 
-/// A call that was repeated until its time was up has reached no node, even if overloaded nodes answered.
+/// Converts a failed call into a CLI error. A call that was retried until its timeout counts as
+/// unreachable, even if overloaded coordinators responded.
 fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
     let failure = error_from_call(what, error);
     let nobody_answered = safety != Safety::Once && error.is_transient();
@@ -305,7 +317,7 @@ fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
     }
 }
 
-/// Makes channels with one identity.
+/// Creates channels to coordinators, all using the same client certificate.
 #[derive(Debug)]
 pub struct Dialer {
     tls: Arc<Tls>,
@@ -313,10 +325,10 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Reads the certificates.
+    /// Loads the TLS certificates and the private key.
     ///
     /// # Errors
-    /// Names the file and what is wrong with it.
+    /// Fails if a file is unusable. The error identifies the file and the problem.
     pub fn new(settings: &ConnectionSettings) -> CliResult<Self> {
         let files = TlsFiles {
             cert: settings.cert.clone(),
@@ -334,27 +346,26 @@ impl Dialer {
         Ok(Self { tls, options: ChannelOptions::default() })
     }
 
-    /// Trust domain of the cluster.
     pub fn trust_domain(&self) -> String {
         self.tls.trust()
     }
 
-    /// A new connection to one node, dialled when it is first used.
+    /// Creates a channel to one coordinator, which connects on first use.
     ///
     /// # Errors
-    /// The endpoint is no `host:port`.
+    /// Fails if `endpoint` is not `host:port`.
     pub fn channel(&self, endpoint: &str) -> CliResult<Channel> {
         connect_lazy(endpoint, Arc::clone(&self.tls), ExpectPeer::AnyNode, self.options)
             .or_usage(|| format!("{endpoint:?} is not a valid endpoint (HOST:PORT)"))
     }
 }
 
-/// What a failed call of the client library means to a person.
+/// Converts a client library error into a user-facing error.
 pub fn error_from_call(what: &str, error: &CallError) -> CliError {
     error_from_status(what, &error.endpoint, &error.status)
 }
 
-/// What a status means to a person.
+/// Converts a gRPC status into a user-facing error with a hint.
 pub fn error_from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
     let what = format!("cannot {what}");
     let message = status.message();
@@ -402,7 +413,8 @@ pub fn error_from_status(what: &str, endpoint: &str, status: &Status) -> CliErro
     with_details(error, status)
 }
 
-/// Adds what the node put into the status's details: the rule, the field, the hint.
+/// Copies the details of a gRPC status into the error: the status code, request ID, reason,
+/// violated rule and hint.
 fn with_details(mut error: CliError, status: &Status) -> CliError {
     error.code = Some(status.code());
     let id = status.metadata().get(REQUEST_ID).and_then(|id| id.to_str().ok());
@@ -412,7 +424,8 @@ fn with_details(mut error: CliError, status: &Status) -> CliError {
     if !refused.rule.is_empty() {
         error.rule = Some(refused.rule.into());
     }
-    // What the node advises is more precise than what the code alone suggests.
+    // Prefer the coordinator's hint, which is more precise than the generic hint for the status
+    // code.
     if !refused.hint.is_empty() {
         error.hint = Some(refused.hint);
     }

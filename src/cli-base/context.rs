@@ -1,4 +1,5 @@
-//! What every verb is given: the global options, where to print, and the signals that end it.
+//! The context that every command receives: the global options and the output format. Also handles
+//! the signals that stop a command.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -58,30 +59,28 @@ pub struct Globals {
     pub verbose: u8,
 }
 
-/// What every verb is given.
+/// The global options and the output handle that are passed to every command.
 #[derive(Clone, Debug)]
 pub struct CommandContext {
-    /// The global options.
     pub globals: Globals,
-    /// Where to print.
+    /// Prints results in the requested format.
     pub out: Output,
 }
 
 impl CommandContext {
-    /// A context with these options.
     pub fn new(globals: Globals) -> Self {
         let out = Output { format: globals.output.format() };
         Self { globals, out }
     }
 
-    /// Prints the error and says which exit code it means.
+    /// Prints the error and returns the matching exit code.
     pub fn fail(&self, error: &CliError) -> ExitCode {
         self.out.error(error);
         ExitCode::from(error.kind.exit_code())
     }
 }
 
-/// SIGTERM and SIGINT: both mean "finish and end".
+/// Listens for SIGTERM and SIGINT, which both request a graceful shutdown.
 pub struct ShutdownSignals {
     sigterm: tokio::signal::unix::Signal,
     sigint: tokio::signal::unix::Signal,
@@ -89,10 +88,11 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// Listens from now on; from now on these signals do not end the process by themselves.
+    /// Installs the signal handlers. From then on, these signals no longer terminate the process by
+    /// themselves.
     ///
     /// # Errors
-    /// The system gives no handler.
+    /// Fails if a handler cannot be installed.
     pub fn listen() -> CliResult<Self> {
         let what = || "cannot listen for signals".to_owned();
         let sigterm = signal(SignalKind::terminate()).or_internal(what)?;
@@ -100,10 +100,11 @@ impl ShutdownSignals {
         Ok(Self { sigterm, sigint, hangup: None })
     }
 
-    /// Also listens for the SIGHUP of a closed terminal, unless `nohup` has made the process ignore that.
+    /// Also listens for the SIGHUP sent when the terminal closes, unless the process ignores SIGHUP
+    /// because of `nohup`.
     ///
     /// # Errors
-    /// As [`Self::listen`].
+    /// Fails if the handler cannot be installed.
     pub fn with_sighup(self) -> CliResult<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -115,7 +116,7 @@ impl ShutdownSignals {
         Ok(Self { hangup: Some(hangup), ..self })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next shutdown signal.
     pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.sigterm.recv() => {}

@@ -1,4 +1,5 @@
-//! The options that name a driver.
+//! Parses the command line options that specify a driver, which is an adapter for a database other
+//! than PostgreSQL.
 
 use serde_json::Value;
 
@@ -7,7 +8,8 @@ pub fn parse_settings(text: &str) -> Result<Value, serde_json::Error> {
     serde_json::from_str(text).map(Value::Object)
 }
 
-/// Splits a command at spaces. A relative path of a file becomes absolute, because drivers run elsewhere.
+/// Splits a command at whitespace. Relative paths of existing files are made absolute, because
+/// drivers run in another working directory.
 pub fn split_command(command: &str) -> Vec<String> {
     let whole = |word: &str| {
         let file = std::path::absolute(word).ok().filter(|path| path.is_file());

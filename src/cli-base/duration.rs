@@ -1,13 +1,15 @@
-//! Durations as people write them on a command line: `250ms`, `3s`, `2m`, `1h30m`.
+//! Parses and formats command line durations such as `250ms`, `3s`, `2m` and `1h30m`.
 //!
-//! A bare number is refused: "5" has been read as seconds and as milliseconds by too many tools.
+//! A number without a unit is rejected, because some tools read "5" as seconds and others as
+//! milliseconds.
 
 use std::time::Duration;
 
-/// Reads a duration of one or more numbers, each with its unit (`ms`, `s`, `m`, `h`, `d`), the largest first.
+/// Parses a duration that consists of one or more numbers with units (`ms`, `s`, `m`, `h`, `d`),
+/// largest unit first.
 ///
 /// # Errors
-/// A sentence for people that says what would be right.
+/// Returns a message that shows the valid format.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let wrong = || {
         format!(
@@ -32,15 +34,15 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The same, in milliseconds.
+/// Parses a duration like `parse`, and returns it in milliseconds.
 ///
 /// # Errors
-/// As [`parse`].
+/// Same as `parse`.
 pub fn parse_ms(text: &str) -> Result<u64, String> {
     parse(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Writes a length of time in the largest unit that keeps two digits.
+/// Formats milliseconds as a whole number of a suitable unit, such as `45s` or `3h`.
 pub fn format_rounded(ms: u64) -> String {
     match ms {
         0..=9_999 => format!("{ms}ms"),

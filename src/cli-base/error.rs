@@ -1,8 +1,8 @@
-//! What a person sees when a verb fails: what failed, why, and one thing to do next.
+//! The error that a failed command shows: what failed, why, and a hint for what to do next.
 //!
-//! The exit code follows from the kind alone, so that scripts can branch on it. 1: the cluster said
-//! no. 2: the request itself was wrong. 3: no node could be asked. 4: a fault of Regent or the
-//! machine.
+//! The exit code depends only on the error's kind, so that scripts can branch on it. It is 1 if the
+//! cluster refused, 2 for an invalid request, 3 if no coordinator was reachable, and 4 for a fault
+//! in Regent or the host.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -12,21 +12,20 @@ use regent_core::spec::SettingContext;
 use regent_rpc::convert::reason::reason_to_proto;
 use serde_json::{Value, json};
 
-/// The class of a failure; each has its exit code.
+/// The category of a CLI error, which determines the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CliErrorKind {
-    /// A rule said no; the same request again is of no use until something changes.
+    /// A rule refused the request. Retrying is useless until something changes.
     Refused,
     /// The command line, a file or a field is wrong.
     Usage,
-    /// No node answered, or none in time.
+    /// No coordinator responded in time.
     Unreachable,
-    /// A fault of this program, of a node, or of the machine.
+    /// A fault in this program, a coordinator or the host.
     Internal,
 }
 
 impl CliErrorKind {
-    /// The process's exit code.
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::Refused => 1,
@@ -36,7 +35,7 @@ impl CliErrorKind {
         }
     }
 
-    /// As in JSON output.
+    /// Returns the name of this kind in JSON output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Refused => "refused",
@@ -47,29 +46,28 @@ impl CliErrorKind {
     }
 }
 
-/// A verb that failed.
+/// The error of a failed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CliError {
-    /// Its class.
     pub kind: CliErrorKind,
     /// What failed, as one clause without a full stop.
     pub what: String,
-    /// Why, from the nearest cause to the farthest; or every problem found in a file.
+    /// The chain of causes, most immediate first, or the list of all problems found in a file.
     pub causes: Vec<String>,
-    /// What to do next.
+    /// Advice on what the user should do next.
     pub hint: Option<String>,
-    /// Name of the rule that refused, when a node named one.
+    /// Name of the rule that refused the request, if the coordinator reported one.
     pub rule: Option<Box<str>>,
-    /// The gRPC status, when a node gave one.
+    /// The gRPC status code, if a coordinator returned one.
     pub code: Option<tonic::Code>,
-    /// What the node's log calls the request, when a node answered it.
+    /// The ID under which the request appears in the coordinator's log, if a coordinator responded.
     pub request_id: Option<Box<str>>,
-    /// The refusal as a code with fields, when the replicated state has refused.
+    /// The structured reason (a code with fields), if the replicated state machine refused the
+    /// request.
     pub reason: Option<Box<Reason>>,
 }
 
 impl CliError {
-    /// A failure of `kind`.
     pub fn new(kind: CliErrorKind, what: impl Into<String>) -> Self {
         Self {
             kind,
@@ -82,25 +80,25 @@ impl CliError {
             reason: None,
         }
     }
-    /// A rule said no.
+    /// Creates an error for a request that a rule refused.
     pub fn refused(what: impl Into<String>) -> Self {
         Self::new(CliErrorKind::Refused, what)
     }
-    /// The request is wrong.
+    /// Creates an error for an invalid request.
     pub fn usage(what: impl Into<String>) -> Self {
         Self::new(CliErrorKind::Usage, what)
     }
-    /// No node answered.
+    /// Creates an error for a request to which no coordinator responded.
     pub fn unreachable(what: impl Into<String>) -> Self {
         Self::new(CliErrorKind::Unreachable, what)
     }
-    /// A fault.
+    /// Creates an error for a fault in Regent or the host.
     pub fn internal(what: impl Into<String>) -> Self {
         Self::new(CliErrorKind::Internal, what)
     }
 
-    /// Adds an error and its sources as causes; a source that its parent already repeats is left
-    /// out.
+    /// Adds `error` and its chain of sources as causes, skipping any source whose text the previous
+    /// cause already contains.
     #[must_use]
     pub fn caused_by(mut self, error: impl StdError) -> Self {
         self.causes.push(redact_source_excerpts(&error.to_string()));
@@ -112,7 +110,7 @@ impl CliError {
         self
     }
 
-    /// Adds a cause in words.
+    /// Adds a cause as text, unless it is empty or the previous cause already contains it.
     #[must_use]
     pub fn because(mut self, cause: impl Into<String>) -> Self {
         let cause = redact_source_excerpts(&cause.into());
@@ -123,7 +121,7 @@ impl CliError {
         self
     }
 
-    /// Sets what to do next, unless a more precise hint is there already.
+    /// Sets the hint unless one is already set, because an earlier hint is more precise.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         let hint = hint.into();
@@ -133,7 +131,7 @@ impl CliError {
         self
     }
 
-    /// As JSON, for `-o json`.
+    /// Returns the error as JSON, for `-o json`.
     pub fn to_json(&self) -> Value {
         json!({ "error": {
             "kind": self.kind.as_str(),
@@ -148,7 +146,8 @@ impl CliError {
     }
 }
 
-/// The parser of TOML repeats the faulty line as `12 | text`. That line can be long, and can hold a secret.
+/// Truncates and redacts the source lines that the TOML parser quotes as `12 | text`, because they
+/// can be long or contain a secret.
 fn redact_source_excerpts(cause: &str) -> String {
     const MAX_CHARS: usize = 160;
     let excerpt = |line: &str| {
@@ -184,14 +183,14 @@ impl fmt::Display for CliError {
 
 impl StdError for CliError {}
 
-/// What every verb returns.
+/// The result type of every command.
 pub type CliResult<T = ()> = Result<T, CliError>;
 
-/// Turns any error into a failure of a kind, saying what was being done.
+/// Converts any error into a `CliError` that describes the failed action.
 pub trait ErrorContext<T> {
-    /// The input was wrong.
+    /// Converts the error into a usage error, for invalid input.
     fn or_usage(self, what: impl FnOnce() -> String) -> CliResult<T>;
-    /// Something of this machine or program failed.
+    /// Converts the error into an internal error, for a fault in this program or the host.
     fn or_internal(self, what: impl FnOnce() -> String) -> CliResult<T>;
 }
 

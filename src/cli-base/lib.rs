@@ -1,9 +1,11 @@
-//! regent-cli-base: what every verb of `regent` is given. It knows no verb.
+//! Infrastructure shared by all `regent` commands. This crate contains no command itself.
 //!
-//! - [`context`]: the global options, and the output.
-//! - [`config`], [`connect`]: from flags, environment and `client.toml` to channels.
-//! - [`error`]: what failed, why, one hint, and the exit code.
-//! - [`render`]: tables and JSON. [`page`]: reports as HTML, Markdown and JSON.
+//! - `context`: the global options and the output.
+//! - `config`, `connect`: connect to the coordinators using flags, environment variables and
+//!   `client.toml`.
+//! - `error`: error messages with causes, a hint and an exit code.
+//! - `render`: tables and JSON.
+//! - `page`: reports as HTML, Markdown and JSON.
 
 pub mod audit;
 pub mod config;

@@ -1,5 +1,5 @@
-//! Files that only their owner may read, whatever the umask. A node gives backups and the audit chain to few
-//! roles; on disk they must not be open to all.
+//! Writes files that only their owner can read, regardless of the umask. Coordinators give backups
+//! and the audit log to only a few roles, so local copies must not be world-readable.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io;
@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 const OWNER_ONLY: u32 = 0o600;
 
-/// Makes or empties `path`. A file that was there loses the rights of others as well; anything else, a
-/// pipe for example, stays as it is.
+/// Creates or truncates `path`. A regular file gets owner-only permissions even if it already
+/// existed, while anything else, such as a pipe, keeps its permissions.
 ///
 /// # Errors
-/// The system's.
+/// Returns any I/O error.
 pub fn create(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY).open(path)?;
@@ -22,21 +22,22 @@ pub fn create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Where a file is written until it is complete.
+/// Returns the temporary path to which `path` is written until it is complete.
 pub fn unfinished_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".unfinished");
     PathBuf::from(name)
 }
 
-/// Like [`create`], but refuses a file that another command still writes. The lock ends with its process.
+/// Like `create`, but also locks the file, so that two commands cannot write it at once. The lock
+/// is released when the process exits.
 ///
 /// # Errors
-/// The system's, or another command holds the lock.
+/// Fails on an I/O error, or if another command holds the lock.
 pub fn create_locked(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(false).mode(OWNER_ONLY).open(path)?;
-    // Other errors come from file systems without locks, which must stay usable.
+    // Ignore other errors, so that file systems without locking remain usable.
     let is_held = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     // The other command may have renamed the file between the open and the lock.
     let inode = file.metadata()?.ino();
@@ -48,36 +49,38 @@ pub fn create_locked(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// A file that gets its name when it is complete. Until then an earlier file of that name stays.
+/// A file that is written under a temporary name and renamed when complete. Until then, an existing
+/// file at the final path is untouched.
 #[derive(Debug)]
 pub struct StagedFile {
     file: File,
     path: PathBuf,
-    /// `None`: it is written in place, or is whole.
+    /// Path of the temporary file. `None` if the file is written in place or is already complete.
     temp_path: Option<PathBuf>,
 }
 
 impl StagedFile {
-    /// Begins the next content of `path` in a file beside it.
+    /// Creates the temporary file next to `path`.
     ///
     /// # Errors
-    /// The system's, or another command has a draft of `path`.
+    /// Fails on an I/O error, or if another command is writing `path`.
     fn create_next_to(path: &Path) -> io::Result<Self> {
         let beside = unfinished_path(path);
         Ok(Self { file: create_locked(&beside)?, path: path.to_owned(), temp_path: Some(beside) })
     }
 
-    /// Like `beside`, but a pipe, a link, and a file in a directory that takes no new one are
-    /// written in place.
+    /// Starts writing `path` through a temporary file. Pipes, symbolic links, and files in a
+    /// directory that allows no new files are written in place instead.
     ///
     /// # Errors
-    /// The system's, or another command has a draft of `path`.
+    /// Fails on an I/O error, or if another command is writing `path`.
     pub fn for_path(path: &Path) -> io::Result<Self> {
         let in_place = || Ok(Self { file: create(path)?, path: path.to_owned(), temp_path: None });
         let earlier = fs::symlink_metadata(path).ok();
         match &earlier {
             Some(earlier) if !earlier.is_file() => return in_place(),
-            // A rename would also replace a file that is protected against writes.
+            // Check for write permission, because a rename would replace even a write-protected
+            // file.
             Some(_) => drop(OpenOptions::new().write(true).open(path)?),
             None => {}
         }
@@ -87,7 +90,7 @@ impl StagedFile {
             staged => staged?,
         };
         if let Some(earlier) = earlier {
-            // Only root can keep another owner.
+            // Ignore failure, because only root can preserve a different owner.
             drop(fchown(&staged.file, Some(earlier.uid()), Some(earlier.gid())));
         }
         Ok(staged)
@@ -98,18 +101,19 @@ impl StagedFile {
         &self.file
     }
 
-    /// Syncs it, and gives it its name.
+    /// Syncs the temporary file and renames it to the final path.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any I/O error.
     pub fn finish(mut self) -> io::Result<()> {
         let Some(beside) = &self.temp_path else { return Ok(()) };
         self.file.sync_all()?;
-        // The draft is whole, so it stays after an error from here on.
+        // The temporary file is now complete, so keep it if a later step fails.
         let beside = beside.clone();
         self.temp_path = None;
         match fs::rename(&beside, &self.path) {
-            // The file is a mount point, as in a container.
+            // The target is a mount point, as in a container, so copy the contents instead of
+            // renaming.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 let mut target = create(&self.path)?;
                 io::copy(&mut File::open(&beside)?, &mut target)?;
@@ -119,7 +123,7 @@ impl StagedFile {
             renamed => renamed?,
         }
         match regent_files::sync_directory_of(&self.path) {
-            // A directory that only takes files cannot be opened for a sync.
+            // A directory without read permission cannot be opened for syncing.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             synced => synced,
         }

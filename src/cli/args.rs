@@ -1,5 +1,5 @@
-//! The command line of `regent`: global options and the list of verbs. The options of a verb stand
-//! in the verb's own file.
+//! Defines the top level of the `regent` command line: the global options and the list of commands.
+//! Each command's own options are defined in its module.
 
 use clap::{Parser, Subcommand};
 

@@ -1,7 +1,8 @@
-//! Encrypted backups of the nodes, by the program `age` (age-encryption.org).
+//! Encrypts and decrypts backups of the coordinators' state by running the `age` program
+//! (age-encryption.org).
 //!
-//! The library of that name would add 75 crates to the binary that fences databases, and the program also
-//! takes SSH keys and hardware tokens. The plain backup passes only through pipes.
+//! The `age` library would add 75 crates to the binary that fences databases, and the program also
+//! supports SSH keys and hardware tokens. The plaintext passes only through pipes.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -12,7 +13,7 @@ use crate::error::{CliError, CliResult};
 
 const MAGIC: &[u8; 19] = b"age-encryption.org/";
 
-/// A file that is written in plain, or through `age`.
+/// Writes a backup file, either directly or encrypted through `age`.
 pub struct BackupFileWriter {
     file: File,
     age: Option<Child>,
@@ -28,12 +29,13 @@ fn first_error_line(stderr: &[u8]) -> String {
     String::from_utf8_lossy(stderr).lines().next().unwrap_or_default().to_owned()
 }
 
-/// The command that encrypts for these public keys, once it has accepted them; `None`: there are none.
+/// Returns the `age` command that encrypts for these public keys, after checking that `age` accepts
+/// them. Returns `None` if `keys` is empty.
 pub fn encrypt_command(keys: &[String]) -> CliResult<Option<Command>> {
     if keys.is_empty() {
         return Ok(None);
     }
-    // `age` would repeat it in its error.
+    // Reject a secret key here, because `age` would print it in its error message.
     if keys.iter().any(|key| key.starts_with("AGE-SECRET-KEY")) {
         return Err(CliError::usage("--encrypt-to was given a secret key")
             .hint("specify the public key instead; it starts with age1"));
@@ -68,7 +70,7 @@ impl BackupFileWriter {
         Ok(Self { age: encrypter.map(start).transpose()?, file })
     }
 
-    /// Returns when all is on the disk.
+    /// Waits for `age` to exit, if it is used, and syncs the file to disk.
     pub fn finish(self) -> io::Result<()> {
         match self.age.map(|mut age| age.wait()).transpose()? {
             Some(status) if !status.success() => Err(io::Error::other(format!("age: {status}"))),
@@ -77,17 +79,17 @@ impl BackupFileWriter {
     }
 }
 
-/// The content of an encrypted backup, as `age` decrypts it.
+/// Reads the plaintext of an encrypted backup from `age`.
 ///
-/// A read fails where the content ends because `age` has failed.
+/// If `age` fails, the read at the end of its output returns an error instead of end of file.
 pub struct DecryptingReader {
     age: Child,
-    /// The first line of the error of `age`.
+    /// First line of the error message from `age`, once a read has failed.
     failure: Option<String>,
 }
 
 impl DecryptingReader {
-    /// The error of `age`, if a read has met one.
+    /// Returns the error from `age` if a read has failed, and `None` otherwise.
     pub fn decryption_error(&self, backup: &Path) -> Option<CliError> {
         let what = format!("{} cannot be decrypted", backup.display());
         self.failure.as_ref().map(|why| CliError::refused(what).because(why))
@@ -111,12 +113,12 @@ impl Read for DecryptingReader {
 
 impl Drop for DecryptingReader {
     fn drop(&mut self) {
-        // A restore may end before the content does.
+        // Kill `age`, because a restore may stop before it has read all the output.
         let _ = self.age.kill().and_then(|()| self.age.wait());
     }
 }
 
-/// Begins to decrypt a backup; `None`: the file is not encrypted, or cannot be read.
+/// Starts decrypting a backup. Returns `None` if the file is not encrypted or cannot be read.
 pub fn open(backup: &Path, identity: Option<&Path>) -> CliResult<Option<DecryptingReader>> {
     let mut first = [0; MAGIC.len()];
     if File::open(backup).and_then(|mut file| file.read_exact(&mut first)).is_err()

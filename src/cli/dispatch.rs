@@ -1,4 +1,4 @@
-//! From the command line to the verb.
+//! Calls the implementation of the parsed command.
 
 use futures::future::BoxFuture;
 
@@ -15,7 +15,7 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::OutputFormat;
 
-/// Runs a verb. Boxed because `lab exec` runs a verb inside a verb.
+/// Runs a command. The future is boxed because `lab exec_in_lab` calls this function recursively.
 pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, CliResult> {
     Box::pin(async move {
         let prints_toml = matches!(
@@ -94,15 +94,15 @@ pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, Cli
     })
 }
 
-/// `regent lab exec`.
+/// Implements `regent lab exec`, which runs another command against a local test cluster.
 fn exec_in_lab(context: &CommandContext, args: lab::LabExecArgs) -> BoxFuture<'_, CliResult> {
     Box::pin(async move {
-        // A lab that is not there is the first thing to hear of.
+        // Report a missing test cluster before any error in the inner command.
         lab::open(&args.dir)?;
         let words = std::iter::once("regent".to_owned()).chain(args.verb.clone());
         let cli = match crate::help::parse(words) {
             Ok(cli) => cli,
-            // Help and version are answers; clap knows.
+            // clap returns help and version output as errors, but they are not failures.
             Err(answer) if !answer.use_stderr() => {
                 return answer.print().or_internal(|| "cannot print the help".to_owned());
             }

@@ -1,7 +1,7 @@
-//! The layout of the help: `regent --help` and the `-h` of each verb fit one screen.
+//! Lays out the help so that `regent --help` and each command's `-h` fit on one screen.
 //!
-//! It never changes what a command line means. The reference, the manual pages and the completions
-//! use the parser without this layout.
+//! The layout never changes how a command line is parsed. The reference page, the man pages and the
+//! shell completions use the parser without this layout.
 
 use std::ffi::OsString;
 
@@ -13,7 +13,8 @@ use crate::context::Globals;
 use crate::help_groups::{GROUPS, INCIDENT_COMMANDS, INCIDENT_TITLE};
 use crate::{help_all, other_tools};
 
-/// Verbs whose usage is wider than a screen, with a shorter one. clap does not wrap that line.
+/// Shorter usage lines for commands whose generated usage is wider than a screen, because clap does
+/// not wrap that line.
 const SHORT_USAGES: [(&str, &str); 5] = [
     ("regent freeze add", WINDOW_USAGE),
     ("regent maintenance add", WINDOW_USAGE),
@@ -101,7 +102,8 @@ fn overview(root: &Command) -> String {
     format!("{text}\n{MORE_HELP_HINT}\n\n{}", root.get_after_help().cloned().unwrap_or_default())
 }
 
-/// Leaves the examples to `--help`.
+/// Shortens the `-h` output of a command and its subcommands, so that examples appear only in
+/// `--help`.
 fn with_short_help(parent: &str, mut verb: Command) -> Command {
     let path = format!("{parent} {}", verb.get_name());
     if let Some((_, usage)) = SHORT_USAGES.iter().find(|(of, _)| *of == path) {

@@ -1,18 +1,18 @@
-//! `regent help --all`: every command and subcommand with its description.
+//! Implements `regent help --all`, which lists every command and subcommand with its description,
+//! except hidden ones.
 //!
-//! The overview has room for only a few descriptions. This list has all of them, in the same
-//! groups. It never shows hidden commands.
+//! The `regent --help` overview uses the same groups, but has space for only a few descriptions.
 
 use clap::{Command, CommandFactory as _};
 
 use crate::args::Cli;
 use crate::help_groups::{GROUPS, INCIDENT_COMMANDS, INCIDENT_TITLE};
 
-/// The column at which descriptions start. It leaves room for `members transfer-leader`.
+/// The column at which descriptions start. It leaves space for `members transfer-leader`.
 const DESCRIPTION_COLUMN: usize = 27;
 const LINE_WIDTH: usize = 100;
 
-/// The list, in the form in which clap returns any help: an error that prints to stdout.
+/// Returns the command list in the form that clap uses for help: an error that prints to stdout.
 pub fn as_help() -> clap::Error {
     Command::new("regent")
         .override_help(command_list())

@@ -1,11 +1,12 @@
-//! The groups in which the overview and `regent help --all` list the commands.
+//! Defines the groups under which `regent --help` and `regent help --all` list the commands.
 
-/// The first group. Only its commands have room for a description in the overview.
+/// The commands needed during an incident. They are listed first, and only they have a description
+/// in `regent --help`.
 pub const INCIDENT_COMMANDS: &str =
     "status explain approvals approve deny failover switchover evacuate operations pause resume";
 pub const INCIDENT_TITLE: &str = "In an incident";
 
-/// The other groups, with their commands.
+/// The title and space-separated commands of each remaining help group.
 pub const GROUPS: [(&str, &str); 10] = [
     ("Monitoring", "console doctor report notify"),
     ("Databases", "services instances restart reload reinit database verify wait"),

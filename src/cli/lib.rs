@@ -1,11 +1,12 @@
-//! regent-cli: the verbs of `regent`, for people (tables) and programs (`-o json`).
+//! The `regent` command line, which prints tables for operators and JSON (`-o json`) for scripts.
 //!
-//! A verb asks the cluster, prints what it was told, and ends with an exit code that says what
-//! became of it: 0 done, 1 refused, 2 usage, 3 unreachable, 4 internal. It decides nothing: what
-//! may be done is decided by the nodes, and what is wrong with a declaration by `regent-core`.
+//! A command sends requests to the cluster, prints the response, and exits with 0 (success), 1
+//! (refused), 2 (usage error), 3 (unreachable) or 4 (internal error). The CLI makes no decisions
+//! itself: the coordinators decide what is allowed, and `regent-core` validates declarations.
 //!
-//! [`args`] is the command line, and [`dispatch`] leads to a [`command`]. `regent-cli-base` has what each
-//! verb is given, `regent-verbs` the verbs that only ask the cluster, and `regent-lab-cli` those of labs.
+//! `args` defines the command line, and `dispatch` calls the matching module of `command`. Shared
+//! infrastructure is in `regent-cli-base`, commands that only call the cluster are in
+//! `regent-verbs`, and test cluster commands are in `regent-lab-cli`.
 
 pub mod args;
 pub mod backup_encryption;
@@ -29,7 +30,7 @@ use regent_verbs::{instant, level};
 use crate::args::Cli;
 use crate::context::CommandContext;
 
-/// Parses the command line, runs the verb, prints the error if there is one.
+/// Parses the command line, runs the command, and prints any error.
 pub fn main() -> ExitCode {
     regent_faults::begin();
     install_out_of_memory_hook();
@@ -39,7 +40,8 @@ pub fn main() -> ExitCode {
     let cli = match help::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are answers, not errors; clap knows which stream each belongs to.
+            // clap returns help and version output as errors, but they go to stdout and must exit
+            // with 0.
             let code = if error.use_stderr() { error::CliErrorKind::Usage.exit_code() } else { 0 };
             return match error.print() {
                 Ok(()) => ExitCode::from(code),
@@ -50,9 +52,9 @@ pub fn main() -> ExitCode {
     run(cli)
 }
 
-/// A thread that gets no memory for its start panics. With `RUST_BACKTRACE` the usual report needs memory
-/// too, and then hangs for good: the process would go on without that thread. So it ends, as after any other
-/// allocation that fails, and its unit starts it again.
+/// Installs a panic hook that aborts the process when a thread cannot start for lack of memory, so
+/// that systemd restarts it. With `RUST_BACKTRACE` set, the default hook needs memory too and hangs
+/// forever, which would leave the process running without that thread.
 fn install_out_of_memory_hook() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -68,8 +70,9 @@ fn install_out_of_memory_hook() {
     }));
 }
 
-/// The fencer is started by an agent with arguments that it prints itself; it must not have the
-/// threads of a runtime, so it is told apart before anything else begins.
+/// Runs the fencer if the first argument is `fencer`, and returns `None` otherwise. The agent
+/// generates the fencer's arguments. This check comes before other setup, because the fencer must
+/// not have the threads of an async runtime.
 fn run_fencer_if_requested() -> Option<ExitCode> {
     let mut words = std::env::args_os().skip(1);
     if words.next()? != "fencer" {
@@ -93,8 +96,8 @@ fn run_fencer_if_requested() -> Option<ExitCode> {
     }))
 }
 
-/// A thread that has done blocking work waits so long for more. Where the system allows no new thread, work
-/// waits for one that is there; with the usual ten seconds there may be none.
+/// How long an idle blocking thread is kept. If the system refuses new threads, blocking work needs
+/// an existing one, and with Tokio's default of ten seconds there might be none left.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(24 * 3_600);
 
 fn run(cli: Cli) -> ExitCode {
@@ -117,12 +120,12 @@ fn run(cli: Cli) -> ExitCode {
             return context.fail(&error);
         }
     };
-    // A node sets up its own logging, from its configuration.
+    // Coordinators and agents set up their own logging from their configuration.
     if !matches!(cli.command, args::Command::Server(_) | args::Command::Agent(_)) {
         log_to_stderr(context.globals.verbose);
     }
     let result = runtime.block_on(dispatch::dispatch(&context, cli.command));
-    // Threads that still wait for a blocking read (stdin, a slow disk) must not hold the exit.
+    // Do not let threads that are stuck in a blocking read (stdin, a slow disk) delay the exit.
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -130,14 +133,14 @@ fn run(cli: Cli) -> ExitCode {
     }
 }
 
-/// Prints what the libraries log; with --verbose more of it.
+/// Sends log messages to stderr, with more detail for each `--verbose`.
 fn log_to_stderr(verbose: u8) {
     let level = match verbose {
         0 => tracing::Level::ERROR,
         1 => tracing::Level::INFO,
         _ => tracing::Level::DEBUG,
     };
-    // Fails only if logging was set up before; then that setup stays.
+    // This fails only if logging is already set up, in which case the existing setup is kept.
     let _ = tracing_subscriber::fmt()
         .with_ansi(
             std::io::IsTerminal::is_terminal(&std::io::stderr())

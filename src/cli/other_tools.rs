@@ -1,8 +1,9 @@
-//! Suggestions for users who type a command of `patronictl` or `kubectl cnpg`.
+//! Suggests the equivalent Regent command to users who type a command of `patronictl` or
+//! `kubectl cnpg`.
 //!
 //! For an unknown command, clap suggests one with a similar spelling, such as `restore` for
 //! `history`. That is misleading during an incident, so this module suggests the command with the
-//! same purpose instead. It only changes the error message and never runs the suggested command.
+//! same purpose instead. It only changes the error message, and never runs the suggested command.
 //! The entries for Patroni follow the table in `docs/patroni.md`.
 
 use clap::error::{ContextKind, ContextValue};
@@ -10,7 +11,8 @@ use clap::error::{ContextKind, ContextValue};
 const PATRONI: &str = "patronictl";
 const CNPG: &str = "kubectl cnpg";
 
-/// The other tool, its commands (separated by spaces), and what to do in Regent.
+/// Each entry has the name of another tool, its commands (separated by spaces), and the equivalent
+/// in Regent.
 #[rustfmt::skip]
 const EQUIVALENTS: &[(&str, &str, &str)] = &[
     (PATRONI, "list topology", "Use `regent status`, or `regent status SERVICE` for one service"),

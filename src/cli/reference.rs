@@ -1,11 +1,11 @@
-//! The reference of the command line as Markdown, made from the parser itself, so that the page in
-//! `docs/` cannot say anything else than `--help` does (a test compares them).
+//! Generates the Markdown command line reference from the clap parser. A test compares the result
+//! with the page in `docs/`, so that the page always matches `--help`.
 
 use clap::{Arg, Command, CommandFactory};
 
 use crate::args::Cli;
 
-/// The whole reference.
+/// Returns the complete command line reference as Markdown.
 pub fn markdown() -> String {
     let mut root = Cli::command();
     root.build();
@@ -66,7 +66,7 @@ fn write_option(page: &mut String, argument: &Arg) {
     let mut line = format!("- `{name}`: {}", one_paragraph(&help.unwrap_or_default()));
     let defaults: Vec<_> =
         argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-    // A flag's default is always "false": that says nothing.
+    // Omit the default of a flag, because it is always "false".
     let has_default = defaults.iter().any(|value| !value.is_empty());
     if has_default && argument.get_action().takes_values() && !argument.is_hide_default_value_set()
     {
@@ -83,7 +83,8 @@ fn write_option(page: &mut String, argument: &Arg) {
     }
 }
 
-/// Joins the paragraphs of a help text, of which the first may have no full stop.
+/// Joins the paragraphs of a help text into one, adding a full stop between them where it is
+/// missing.
 fn one_paragraph(help: &str) -> String {
     help.replace(".\n\n", "\n\n").replace("\n\n", ". ").replace('\n', " ")
 }

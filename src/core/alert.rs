@@ -1,7 +1,8 @@
-//! The vocabulary of alerts and notifications (docs/notifications.md).
+//! Data types for alerts and notifications (docs/notifications.md).
 //!
-//! A symptom is one trouble of one service or node. Symptoms that begin together make one alert. An alert
-//! causes a notification when it opens, changes and resolves. The words of `as_str` are an interface.
+//! A symptom is one problem of one service or coordinator, and symptoms that begin together form
+//! one alert. An alert causes a notification when it opens, changes and resolves. The strings
+//! returned by `as_str` are a stable interface.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -10,16 +11,18 @@ use crate::id::Revision;
 use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
 use crate::time::WallMs;
 
-/// The symptoms of one alert. With the longest names they still fit one log entry.
+/// Maximum number of symptoms in one alert. Even with the longest names, they fit into one Raft log
+/// entry.
 pub const MAX_SYMPTOMS: usize = 2_000;
-/// The lines of a message. A pager shows no more.
+/// Maximum number of lines in a notification, because a pager shows no more.
 pub const MAX_LINES: usize = 12;
-/// The services that a message names.
+/// Maximum number of services that a notification lists.
 pub const MAX_LISTED_SERVICES: usize = 100;
-/// The length of a title or a line.
+/// Maximum length of a notification's title or of one of its lines.
 pub const MAX_LINE_BYTES: usize = 600;
 
-/// The kinds of trouble. An alert with several kinds has the first of them.
+/// The kind of problem that an alert reports. An alert with symptoms of several kinds takes the
+/// kind that is declared first here.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
@@ -45,19 +48,20 @@ pub enum AlertKind {
     /// A region lags by more than the RPO.
     #[n(6)]
     Lag,
-    /// The WAL archive has a gap, or takes no WAL.
+    /// The WAL archive has a gap, or archiving fails.
     #[n(7)]
     Archive,
-    /// A certificate expires soon.
+    /// A TLS certificate expires soon.
     #[n(8)]
     Certificate,
-    /// A node reaches no majority. The log cannot hold this kind, so the node sends it directly.
+    /// A coordinator cannot reach a majority. The Raft log is then unavailable, so the coordinator
+    /// sends this alert directly.
     #[n(9)]
     NoQuorum,
-    /// `regent notify test`, also sent directly.
+    /// A test from `regent notify test`. It is sent directly, without the Raft log.
     #[n(10)]
     Test,
-    /// Commits wait for no standby, although the policy asks for one.
+    /// Commits do not wait for any standby, although the policy requires it.
     #[n(11)]
     Unprotected,
     /// The primary refuses the application's new sessions or their writes.
@@ -66,7 +70,7 @@ pub enum AlertKind {
     /// The service has no backup, or only an old one.
     #[n(13)]
     Backup,
-    /// The loss of one more node would stop all failovers.
+    /// The loss of one more coordinator would stop all failovers.
     #[n(14)]
     NoSpareNode,
     /// Any other problem that has lasted for minutes.
@@ -94,13 +98,13 @@ worded!(AlertKind {
 });
 
 impl AlertKind {
-    /// The feature level from which the log can hold it.
+    /// Returns the lowest feature level at which the Raft log can store this kind of alert.
     pub fn level(self) -> u32 {
         if self > Self::Test { PROBLEMS_LEVEL } else { ALERTS_LEVEL }
     }
 }
 
-/// How urgent an alert is, the least first.
+/// How urgent an alert is, in ascending order.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
@@ -109,44 +113,45 @@ pub enum AlertSeverity {
     /// No action is needed.
     #[n(0)]
     Info,
-    /// An operator should look today.
+    /// An operator should investigate today.
     #[n(1)]
     Warning,
-    /// An operator must look now.
+    /// An operator must investigate immediately.
     #[n(2)]
     Critical,
 }
 
-// PagerDuty has the same words.
+// PagerDuty uses the same severity names.
 worded!(AlertSeverity { Info = "info", Warning = "warning", Critical = "critical" });
 
-/// The identity of a symptom.
+/// Identifies one problem of one service, active-active pair or coordinator within an alert.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 pub struct Symptom {
-    /// Its kind.
     #[n(0)]
     pub kind: AlertKind,
-    /// A service or a pair, or `node N`.
+    /// The name of the affected service or active-active pair, or `node N` for a coordinator.
     #[n(1)]
     pub subject: String,
-    /// The operation of a failover or of an approval request.
+    /// The id of the operation, if the symptom is a failover or an approval request.
     #[n(2)]
     pub operation: Option<Revision>,
-    /// The instance of a certificate, the region that lags, or the code of a problem; else empty.
+    /// Distinguishes symptoms of the same kind and subject: the instance whose TLS certificate
+    /// expires, the lagging region, or a problem code. Otherwise empty.
     #[n(3)]
     pub part: String,
 }
 
-/// The text of a notification. The log keeps sentences here, so that each retry sends the same text.
+/// The text of a notification. The Raft log stores the finished sentences, so that each retry sends
+/// the same text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AlertMessage {
-    /// One line that stands alone.
+    /// A one-line summary that makes sense without the other lines.
     #[n(0)]
     pub title: String,
     /// Details and next steps.
     #[n(1)]
     pub lines: Vec<String>,
-    /// The first [`MAX_NAMED`] services of the alert.
+    /// The first [`MAX_LISTED_SERVICES`] services of the alert.
     #[n(2)]
     pub services: Vec<String>,
 }
@@ -154,16 +159,15 @@ pub struct AlertMessage {
 /// What has happened to an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum AlertTransition {
-    /// It has begun.
     #[n(0)]
     Opened,
-    /// It has become critical.
+    /// The alert has become critical.
     #[n(1)]
     Escalated,
-    /// Its last symptom is gone.
+    /// The alert's last symptom is gone.
     #[n(2)]
     Resolved,
-    /// Its cause, its next step or its severity has changed.
+    /// The alert's cause, next step or severity has changed.
     #[n(3)]
     Updated,
 }
@@ -175,22 +179,20 @@ worded!(AlertTransition {
     Updated = "updated",
 });
 
-/// One transition of one alert.
+/// The message that receivers get when an alert opens, changes or resolves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Notification {
-    /// The alert's id. It has the time in it, because revisions repeat after a restore.
+    /// The alert's id. It includes the time, because revisions repeat after the coordinators are
+    /// restored from a backup.
     #[n(0)]
     pub alert: String,
-    /// The alert's kind.
     #[n(1)]
     pub kind: AlertKind,
-    /// What has happened.
     #[n(2)]
     pub transition: AlertTransition,
-    /// The alert's severity.
     #[n(3)]
     pub severity: AlertSeverity,
-    /// The severity before an escalation, or the one that this update ends.
+    /// The alert's previous severity, if an escalation or this update has changed it.
     #[n(4)]
     pub escalated_from: Option<AlertSeverity>,
     /// When the alert opened.
@@ -199,7 +201,6 @@ pub struct Notification {
     /// When this transition happened.
     #[n(6)]
     pub at: WallMs,
-    /// The text.
     #[n(7)]
     pub message: AlertMessage,
     /// The number of the alert's updates so far.
@@ -209,7 +210,8 @@ pub struct Notification {
 }
 
 impl Notification {
-    /// The first notification of an alert. `tag` tells apart the alerts of one millisecond.
+    /// Creates the first notification of an alert. `tag` distinguishes alerts that open in the same
+    /// millisecond.
     pub fn opened(
         tag: impl std::fmt::Display,
         (kind, severity): (AlertKind, AlertSeverity),
@@ -231,7 +233,8 @@ impl Notification {
         }
     }
 
-    /// The next notification of the same alert. It names the same services, because receivers route by them.
+    /// Returns the next notification of the same alert. It lists the same services, because
+    /// receivers route notifications by service.
     #[must_use]
     pub fn follow_up(
         &self,
@@ -241,7 +244,7 @@ impl Notification {
     ) -> Self {
         let message = AlertMessage { services: self.message.services.clone(), ..message };
         let mut next = Self { transition, at, message, ..self.clone() };
-        // An update has ended the former severity at each receiver.
+        // The preceding update has already ended the former severity at each receiver.
         next.escalated_from.take_if(|_| self.transition == AlertTransition::Updated);
         if transition == AlertTransition::Escalated {
             (next.escalated_from, next.severity) = (Some(self.severity), AlertSeverity::Critical);
@@ -263,7 +266,8 @@ impl Notification {
         }
     }
 
-    /// The same for each attempt, and on each node.
+    /// Returns an id for deduplication, which is the same for each delivery attempt and on each
+    /// coordinator.
     pub fn id(&self) -> String {
         let count = self.update_count.filter(|_| self.transition != AlertTransition::Resolved);
         let count = count.map(|count| format!("-{count}")).unwrap_or_default();

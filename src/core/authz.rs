@@ -1,7 +1,8 @@
-//! The rights of each role (S15): one table, deny by default.
+//! The permissions of each role, as one table that denies by default (access control rule, S15).
 //!
-//! A [`Principal`] comes from a verified certificate (`spiffe://<trust>/<role>/<name>`); nothing in
-//! a request can raise it. Every port asks [`allows`] before anything else looks at the request.
+//! A [`Principal`] comes from a verified TLS certificate (`spiffe://<trust>/<role>/<name>`), and
+//! nothing in a request can raise its privileges. Every port calls [`allows`] before it processes a
+//! request.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,7 @@ use std::str::FromStr;
 use crate::id::{InstanceName, ServiceName};
 use crate::reason::fields_as_text;
 
-/// What a certificate may be.
+/// The access-control role that a TLS certificate gives its holder.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
@@ -19,13 +20,13 @@ pub enum AccessRole {
     /// A coordinator.
     #[n(0)]
     Node,
-    /// The sidecar of one instance; its name is `<service>/<instance>`.
+    /// The agent that manages one database instance. Its name is `<service>/<instance>`.
     #[n(1)]
     Agent,
     /// A load balancer.
     #[n(2)]
     Router,
-    /// A client of elections: any service that needs one leader.
+    /// An application that uses Regent's leader elections.
     #[n(3)]
     Client,
     /// Reads everything but the audit chain.
@@ -34,18 +35,18 @@ pub enum AccessRole {
     /// Runs operations and declares services.
     #[n(5)]
     Operator,
-    /// Decides approvals.
+    /// Approves or denies approval requests.
     #[n(6)]
     Approver,
-    /// Reads everything, the audit chain too.
+    /// Reads everything, including the audit chain.
     #[n(7)]
     Auditor,
-    /// Everything a person may do, membership and recovery included.
+    /// Has every permission that a person can have, including membership changes and recovery.
     #[n(8)]
     Admin,
 }
 
-// As in a SPIFFE path.
+// These names appear in SPIFFE paths.
 worded!(AccessRole {
     Node = "node",
     Agent = "agent",
@@ -58,7 +59,7 @@ worded!(AccessRole {
     Admin = "admin",
 });
 
-/// Not a role's name.
+/// Error for a string that is not the name of a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a role; the roles are node, agent, router, client, observer, operator, \
@@ -76,7 +77,7 @@ impl FromStr for AccessRole {
     }
 }
 
-/// The caller, as a certificate says it.
+/// The caller's identity, taken from its TLS certificate.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
@@ -84,23 +85,24 @@ pub struct Principal {
     /// The role of the SPIFFE path.
     #[n(0)]
     pub role: AccessRole,
-    /// The rest of the SPIFFE path.
+    /// The part of the SPIFFE path after the role.
     #[n(1)]
     pub name: String,
 }
 
 impl Principal {
-    /// A principal of `role` named `name`.
     pub fn new(role: AccessRole, name: impl Into<String>) -> Self {
         Self { role, name: name.into() }
     }
 
-    /// The cluster acting by itself (expiry of leases, records).
+    /// Returns the identity under which the cluster acts automatically, for example to expire
+    /// leases or write records.
     pub fn cluster() -> Self {
         Self::new(AccessRole::Node, "cluster")
     }
 
-    /// Of an agent: its service and instance, from `<service>/<instance>`.
+    /// Returns the service and instance in an agent's name (`<service>/<instance>`), or `None` if
+    /// this is not a valid agent identity.
     pub fn instance(&self) -> Option<(ServiceName, InstanceName)> {
         let (service, instance) = self.name.rsplit_once('/')?;
         let is_agent = self.role == AccessRole::Agent;
@@ -122,7 +124,8 @@ impl Principal {
         if name.is_empty() || name.len() > crate::limits::MAX_NAME_BYTES {
             return Err(SpiffeError::Path);
         }
-        // `01` would be node 1 where ids are compared, and another one where texts are.
+        // Require the canonical form. Otherwise `01` would equal coordinator 1 when compared as a
+        // number, but not as a string.
         let is_id = name.parse::<u64>().is_ok_and(|id| id > 0 && id.to_string() == name);
         if role == AccessRole::Node && !is_id {
             return Err(SpiffeError::NodeId(name.to_owned()));
@@ -139,90 +142,90 @@ impl fmt::Display for Principal {
 
 fields_as_text!(Principal);
 
-/// Why a URI names no principal.
+/// Why a URI is not a valid SPIFFE identity for this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpiffeError {
     /// Not a `spiffe://` URI.
     #[error("the URI does not begin with spiffe://")]
     Scheme,
-    /// Not `<trust>/<role>/<name>`.
+    /// The URI's path is not of the form `<trust>/<role>/<name>`.
     #[error("the URI is not spiffe://<trust>/<role>/<name>")]
     Path,
-    /// Another trust domain.
+    /// The URI belongs to another trust domain.
     #[error("the trust domain is {got:?}, but {want:?} is expected")]
     Trust {
-        /// What the certificate says.
+        /// The trust domain in the certificate.
         got: String,
-        /// What this cluster is.
+        /// The trust domain of this cluster.
         want: String,
     },
-    /// Not a role.
+    /// The role in the URI is unknown.
     #[error(transparent)]
     Role(UnknownRole),
-    /// A node with a name that is no id.
+    /// A coordinator's name is not a valid coordinator id.
     #[error("a coordinator's name must be its id, a number without leading zeros, not {0:?}")]
     NodeId(String),
 }
 
-/// What can be done. One verb per right, not per call.
+/// A permission that a role can have. One permission usually covers several API calls.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum Permission {
-    /// Raft, forwarding and clock exchange among nodes.
+    /// Raft messages, request forwarding and clock exchange among coordinators.
     #[n(0)]
     Internal,
-    /// Status of nodes and cluster.
+    /// Read the status of the coordinators and the cluster.
     #[n(1)]
     StatusRead,
-    /// Members and their roles.
+    /// List the Raft members and their roles.
     #[n(2)]
     MembersRead,
-    /// Add, promote, remove, transfer; the timing that they all keep.
+    /// Add, promote and remove Raft members, transfer leadership, and set the cluster's timing.
     #[n(3)]
     MembersWrite,
-    /// Services and their policy.
+    /// Read services and their policies.
     #[n(4)]
     ServicesRead,
     /// Declare, change, delete services.
     #[n(5)]
     ServicesWrite,
-    /// Elections: the leader and its value.
+    /// Read the leader of an election and its published value.
     #[n(6)]
     ElectionsRead,
-    /// Campaign, proclaim, resign with an own session.
+    /// Campaign, publish a value and resign, using one of the caller's own sessions.
     #[n(7)]
     ElectionsLead,
-    /// Preferences and deletion of elections.
+    /// Set the preferences of an election, or delete it.
     #[n(8)]
     ElectionsWrite,
-    /// Open, renew, close own sessions.
+    /// Open, renew and close the caller's own sessions.
     #[n(9)]
     Sessions,
     /// Read, verify, export the audit chain.
     #[n(10)]
     AuditRead,
-    /// Take a backup: it holds everything, the audit chain too.
+    /// Back up the coordinators' whole state, including the audit chain.
     #[n(11)]
     Backup,
-    /// Restore, recover: begins a new incarnation.
+    /// Restore the cluster or recover it from quorum loss, which begins a new cluster incarnation.
     #[n(12)]
     Recover,
-    /// Speak for one's own instance: starts, receipts, observations.
+    /// Report for the agent's own instance: agent starts, fence acknowledgements and observations.
     #[n(13)]
     InstanceSpeak,
-    /// Operations, roles and what explains them.
+    /// Read operations, instance roles and their explanations.
     #[n(14)]
     OperationsRead,
-    /// Switch over, fail over, pause, give up an operation.
+    /// Switch over, fail over, pause a service, or abort an operation.
     #[n(15)]
     OperationsRun,
-    /// Answer approvals.
+    /// Approve or deny approval requests.
     #[n(16)]
     ApprovalsAnswer,
 }
 
-// As in an audit record.
+// These names appear in audit records.
 worded!(Permission {
     Internal = "internal",
     StatusRead = "status.read",
@@ -243,7 +246,7 @@ worded!(Permission {
     ApprovalsAnswer = "approvals.answer",
 });
 
-/// The table of rights. What is not listed is denied.
+/// True if `role` has the permission `verb`. Anything not listed here is denied.
 pub fn allows(role: AccessRole, verb: Permission) -> bool {
     use Permission as V;
     match role {
@@ -298,7 +301,8 @@ pub fn allows(role: AccessRole, verb: Permission) -> bool {
                 | V::OperationsRead
                 | V::OperationsRun
         ),
-        // A person's certificate must never speak Raft, nor for an instance.
+        // A person's TLS certificate must never be able to send Raft messages or to report for an
+        // instance.
         AccessRole::Admin => !matches!(verb, V::Internal | V::InstanceSpeak),
     }
 }

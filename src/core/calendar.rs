@@ -1,7 +1,7 @@
-//! Times that people choose: once, or each week in a time zone.
+//! Schedules that operators choose: a single time span, or weekly hours in a time zone.
 //!
-//! A zone carries its own table of offsets, so all nodes agree whatever their time zone databases say. No
-//! safety rule rests on a wall clock.
+//! A time zone carries its own table of UTC offsets, so all coordinators agree even if their time
+//! zone databases differ. No safety rule depends on a wall clock.
 
 use std::fmt;
 
@@ -13,27 +13,28 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::time::WallMs;
 
-/// The days of the week, as people write them. Bit 0 of [`Weekly::days`] is Monday.
+/// The abbreviated names of the weekdays. Bit 0 of [`Weekly::days`] is Monday.
 pub const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
-/// One day.
 pub const DAY_MS: u64 = 86_400_000;
-/// Changes of offset that a zone carries: 32 years of summer time.
+/// Maximum number of UTC offset changes in a time zone, enough for 32 years of daylight saving
+/// time.
 pub const MAX_OFFSETS: usize = 64;
-/// The year 9999. Later instants are refused, so that no sum overflows.
+/// The latest supported instant, in the year 9999. Later instants are refused, so that no sum
+/// overflows.
 pub const MAX_INSTANT: WallMs = WallMs(253_370_764_800_000);
 const DAY_MINUTES: u32 = 1_440;
-/// The longest time whose openings are listed.
+/// Maximum number of days for which the occurrences of a weekly schedule are listed.
 const MAX_DAYS: usize = 4_000;
 
-/// From one instant until just before another.
+/// A half-open interval of wall-clock time.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
 pub struct TimeSpan {
-    /// The first instant.
+    /// The start, inclusive.
     #[n(0)]
     pub from: WallMs,
-    /// The first instant after it.
+    /// The end, exclusive.
     #[n(1)]
     pub until: WallMs,
 }
@@ -44,18 +45,17 @@ impl TimeSpan {
         Self { from, until: WallMs(from.0.saturating_add(length_ms)) }
     }
 
-    /// Its length.
     pub fn length_ms(self) -> u64 {
         self.until.0.saturating_sub(self.from.0)
     }
 
-    /// The part that is in `other` too.
+    /// Returns the overlap with `other`, or `None` if there is none.
     pub fn intersection(self, other: Self) -> Option<Self> {
         let both = Self { from: self.from.max(other.from), until: self.until.min(other.until) };
         (both.from < both.until).then_some(both)
     }
 
-    /// How much of it is in at least one of `others`.
+    /// Returns how many milliseconds of this span lie within at least one of `others`.
     pub fn covered_ms(self, mut others: Vec<Self>) -> u64 {
         others.sort();
         let (mut rest, mut sum) = (self, 0);
@@ -68,13 +68,13 @@ impl TimeSpan {
     }
 }
 
-/// A time zone.
+/// A time zone with its own table of UTC offsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TimeZone {
-    /// Its name, for people.
+    /// The zone's name, used only for display.
     #[n(0)]
     pub name: String,
-    /// From each of these instants on, its clocks are so many seconds ahead of UTC.
+    /// Each instant at which the offset changes, with the new offset in seconds ahead of UTC.
     #[n(1)]
     pub offsets: Vec<(WallMs, i32)>,
 }
@@ -85,7 +85,8 @@ impl TimeZone {
         newest.or(self.offsets.first()).map_or(0, |(_, seconds)| i64::from(*seconds) * 1_000)
     }
 
-    /// A time that clocks show twice means the first one. A time that they skip comes as much later.
+    /// Converts a local time to an instant. A local time that occurs twice means its first
+    /// occurrence, and a skipped one moves forward by the length of the gap.
     fn instant_of(&self, local: u64) -> WallMs {
         let around = [local.saturating_sub(DAY_MS), local + DAY_MS].map(|at| self.offset_ms(at));
         let by = |offset: i64| local.saturating_add_signed(-offset);
@@ -97,22 +98,22 @@ impl TimeZone {
 /// The same hours on some days of each week.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct WeeklySchedule {
-    /// The days on which it opens, one bit for each of [`DAYS`].
+    /// The days on which the window opens, with one bit for each of [`DAYS`].
     #[n(0)]
     pub days: u8,
-    /// When it opens, in minutes after midnight.
+    /// When the window opens, in minutes after midnight.
     #[n(1)]
     pub from_minute: u32,
-    /// When it closes. A time before `from_minute` is on the next day.
+    /// When the window closes, in minutes after midnight. A value below `from_minute` means the
+    /// next day.
     #[n(2)]
     pub to_minute: u32,
-    /// Whose clocks count.
+    /// The time zone of the days and times.
     #[n(3)]
     pub zone: TimeZone,
 }
 
 impl WeeklySchedule {
-    /// The names of its days.
     pub fn day_names(&self) -> Vec<&'static str> {
         (0..DAYS.len()).filter(|day| self.days >> day & 1 == 1).map(|day| DAYS[day]).collect()
     }
@@ -127,7 +128,7 @@ impl WeeklySchedule {
     }
 }
 
-/// An instant as in RFC 3339, with milliseconds.
+/// Formats an instant in UTC according to RFC 3339, with milliseconds.
 pub fn format_utc(at: WallMs) -> String {
     let (days, ms) = (at.0 / 86_400_000, at.0 % 86_400_000);
     // Years that begin in March have their leap day last, and repeat after 146,097 days.
@@ -141,7 +142,7 @@ pub fn format_utc(at: WallMs) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1_000)
 }
 
-/// Minutes after midnight, as a clock shows them.
+/// Formats minutes after midnight as `HH:MM`.
 pub fn format_time_of_day(minute: u32) -> String {
     format!("{:02}:{:02}", minute / 60, minute % 60)
 }
@@ -153,19 +154,18 @@ impl fmt::Display for WeeklySchedule {
     }
 }
 
-/// When a window is open.
+/// The times at which a window, such as a maintenance window, is open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum WindowSchedule {
-    /// One time.
     #[n(0)]
     Once(#[n(0)] TimeSpan),
-    /// Each week.
     #[n(1)]
     Weekly(#[n(0)] WeeklySchedule),
 }
 
 impl WindowSchedule {
-    /// Each opening that reaches into `span`, whole and in order.
+    /// Returns, in order, each period in which the window is open and that overlaps `span`. The
+    /// periods are not clipped to `span`.
     pub fn openings(&self, span: TimeSpan) -> Vec<TimeSpan> {
         let day = |at: WallMs| at.min(MAX_INSTANT).0 / DAY_MS;
         let mut all = match self {
@@ -179,21 +179,21 @@ impl WindowSchedule {
         all
     }
 
-    /// The opening that holds `now`.
+    /// Returns the open period that contains `now`, or `None` if the window is closed.
     pub fn open_at(&self, now: WallMs) -> Option<TimeSpan> {
         self.openings(TimeSpan::starting_at(now, 1)).first().copied()
     }
 
-    /// That opening, or else the next one.
+    /// Returns the open period that contains `now`, or else the next one.
     pub fn current_or_next_opening(&self, now: WallMs) -> Option<TimeSpan> {
         let reach = if matches!(self, Self::Once(_)) { MAX_INSTANT.0 } else { 15 * DAY_MS };
         self.openings(TimeSpan::starting_at(now, reach)).first().copied()
     }
 
-    /// Whether it can be kept, and is open now or later.
+    /// Checks that the schedule is valid, and that the window is open now or will open later.
     ///
     /// # Errors
-    /// What is wrong, and the fix.
+    /// Returns the problem and its fix.
     pub fn check(&self, now: WallMs) -> Result<(), (Reason, Reason)> {
         match self {
             Self::Once(once) if once.until > MAX_INSTANT => {

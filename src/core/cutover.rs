@@ -1,10 +1,12 @@
-//! A cutover replaces the data of a whole service: by a restored backup, by an upgraded copy, or by the data
-//! that it had before (protocol.md R). This file has what the nodes order and what agents report.
+//! The instructions that coordinators send to agents during a cutover, and the agents' reports. A
+//! cutover replaces the data of a whole service with a restored backup, an upgraded copy, or the
+//! data that it had before (section R of protocol.md). One instance, the builder, prepares a staged
+//! copy, which the other instances then copy.
 //!
 //! ```text
 //! Check ──> Build ──> Copy ──> Ask ──> Ready ──> Stop ──> Seal ──> Swap ──> a grant
 //! └── clients notice nothing ──────────────┘     └─ no writes ───────────────────┘
-//! └── giving up leaves the old data in use ──────────────────┘
+//! └── an abort leaves the old data in use ───────────────────┘
 //! ```
 
 use std::fmt;
@@ -20,50 +22,49 @@ use crate::time::WallMs;
 /// How an upgraded copy gets the commits that arrive while it is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum UpgradeMethod {
-    /// It is upgraded first, and then follows by logical replication.
+    /// The copy is upgraded first, and then catches up by logical replication.
     #[n(0)]
     Logical,
-    /// It follows as a standby, and is upgraded after the primary has stopped.
+    /// The copy follows as a physical standby, and is upgraded after the primary has stopped.
     #[n(1)]
     Physical,
 }
 
-/// What the service gets.
+/// The data that a cutover gives to the service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum CutoverGoal {
-    /// An earlier state.
+    /// Restores an earlier state of the data.
     #[n(0)]
     Restore {
         /// The service whose archive is read.
         #[n(0)]
         of: ServiceName,
-        /// The last moment whose commits are restored; `None`: all that there are.
+        /// The point in time to recover to, or `None` to restore all available commits.
         #[n(1)]
         to: Option<WallMs>,
-        /// The delayed standby that is read in the place of the archive.
+        /// The delayed standby to restore from instead of the archive, if any.
         #[n(2)]
         delayed: Option<InstanceName>,
     },
     /// The same data under a newer major version.
     #[n(1)]
     Upgrade {
-        /// The version.
+        /// The target major version of PostgreSQL.
         #[n(0)]
         version: u32,
-        /// How.
         #[n(1)]
         way: UpgradeMethod,
     },
-    /// The data that the last cutover has kept.
+    /// Returns to the old data that the last cutover kept.
     #[n(2)]
     Back,
-    /// Nothing: the kept data is removed.
+    /// Deletes the old data that the last cutover kept, and leaves the current data in use.
     #[n(3)]
     Discard,
 }
 
 impl CutoverGoal {
-    /// One word for people and the wire.
+    /// Returns the goal's name, as shown to users and sent over the API.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Restore { .. } => "restore",
@@ -73,16 +74,18 @@ impl CutoverGoal {
         }
     }
 
-    /// Whether it gives acknowledged commits up.
+    /// True if the goal discards acknowledged commits.
     pub const fn loses_commits(&self) -> bool {
         !matches!(self, Self::Upgrade { .. })
     }
 }
 
-/// One history of an archive, as an operator names it: `3`, or `7312345678901234567/3`.
+/// Selects one timeline history in a WAL archive. An operator writes it as `3` or
+/// `7312345678901234567/3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ArchiveHistory {
-    /// PostgreSQL's system identifier. Each major upgrade begins another system, on timeline 1.
+    /// PostgreSQL's system identifier. Each major upgrade creates a new identifier and starts again
+    /// at timeline 1.
     #[n(0)]
     pub system: Option<u64>,
     /// The newest timeline of the history.
@@ -108,13 +111,13 @@ impl std::str::FromStr for ArchiveHistory {
     }
 }
 
-/// How far a cutover goes.
+/// Whether a cutover is only checked, rehearsed, or really carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum CutoverMode {
-    /// The agents check it, and say what they would do.
+    /// The agents run their checks and report what they would do.
     #[n(0)]
     DryRun,
-    /// They also make the copies, and remove them.
+    /// The agents also build the staged copies, and then remove them.
     #[n(1)]
     Rehearsal,
     /// The service gets the new data.
@@ -122,7 +125,7 @@ pub enum CutoverMode {
     Whole,
 }
 
-/// Where a cutover stands.
+/// The phase that a cutover has reached. The builder is the instance that prepares the staged copy.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
@@ -133,10 +136,10 @@ pub enum CutoverPhase {
     /// The builder makes the staged copy.
     #[n(1)]
     Build,
-    /// The other agents copy it.
+    /// The other agents copy the builder's staged copy.
     #[n(2)]
     Copy,
-    /// Approvers are asked.
+    /// The cutover waits for approval.
     #[n(3)]
     Ask,
     /// The builder catches up, and writes checkpoints.
@@ -148,7 +151,7 @@ pub enum CutoverPhase {
     /// The other agents complete their copies, and stop their servers.
     #[n(6)]
     Seal,
-    /// Each agent exchanges the directories. Nothing can be given up any more.
+    /// Each agent swaps the old and new data directories. The cutover can no longer be aborted.
     #[n(7)]
     Swap,
 }
@@ -164,131 +167,130 @@ worded!(CutoverPhase {
     Swap = "swap",
 });
 
-/// The builder's copy, for the agents that copy it.
+/// Describes the staged copy that one instance (the builder) has prepared, so that the other agents
+/// can copy it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct StagedCopyInfo {
-    /// Its server's port on the builder's host; 0: it cannot be copied yet.
+    /// The port of the copy's server on the builder's host, or 0 if it cannot be copied yet.
     #[n(0)]
     pub port: u16,
-    /// Its major version.
+    /// The copy's PostgreSQL major version.
     #[n(1)]
     pub version: u32,
-    /// Its timeline.
     #[n(2)]
     pub timeline: u32,
-    /// After `Stop`: a copy that has its WAL up to here is complete.
+    /// Set after the `Stop` phase. A copy is complete once it has the WAL up to this LSN.
     #[n(3)]
     pub end: Lsn,
-    /// The extensions that its databases use.
+    /// The extensions that the copy's databases use.
     #[n(4)]
     pub extensions: Vec<String>,
-    /// Of the restore of a new service: another server is still writing into the archive that the copy would
-    /// write into (R11). `None`: the builder did not have to look. It travels in its own field of the agent's
-    /// message, because older coordinators read the other fields by position.
+    /// When restoring into a new service: true if another server still writes to the archive that
+    /// the copy would write to (single archive writer rule, R11). `None` if the builder did not
+    /// need to check. The value is sent in a separate field of the agent's message, because older
+    /// coordinators decode the other fields by position.
     #[serde(skip)]
     #[n(5)]
     pub is_archive_in_use: Option<bool>,
 }
 
-/// What an agent is told.
+/// The coordinators' instruction to one agent about a cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutoverOrder {
     /// The revision that began the cutover.
     pub id: Revision,
-    /// What the service gets.
     pub goal: CutoverGoal,
-    /// How far the cutover goes.
     pub depth: CutoverMode,
-    /// Where it stands.
     pub stage: CutoverPhase,
     /// The instance that makes the staged copy.
     pub builder: InstanceName,
-    /// This instance has yet to report the stage.
+    /// True if this instance has not yet reported its result for the current phase.
     pub is_due: bool,
-    /// The cutover has ended. An instance that has not swapped may still be due.
+    /// True if the cutover has ended. An instance that has not swapped its directories may still
+    /// have `is_due` set.
     pub is_over: bool,
     /// This instance must keep its server stopped.
     pub halts: bool,
-    /// The builder's copy.
+    /// The staged copy that the builder has prepared.
     pub staged: StagedCopyInfo,
-    /// The first timeline that a restored copy may begin.
+    /// The lowest timeline number that a restored copy may begin.
     pub timeline: u32,
-    /// The cutover whose kept data [`Goal::Back`] means.
+    /// The earlier cutover whose old data [`CutoverGoal::Back`] returns to.
     pub kept: Option<Revision>,
-    /// The history that an operator chose for a restore. It travels in its own field of the instruction,
-    /// because older agents read the other fields by position.
+    /// The timeline history that an operator chose for a restore. It is sent in a separate field of
+    /// the instruction, because older agents decode the other fields by position.
     #[serde(skip)]
     pub history: Option<ArchiveHistory>,
-    /// The backup that an operator chose for a restore. It travels as `history` does.
+    /// The backup that an operator chose for a restore. Like `history`, it is sent in a separate
+    /// field.
     #[serde(skip)]
     pub backup: Option<String>,
-    /// Each agent can prepare its copy of a physical upgrade before the pause (R10). It travels as `history`
-    /// does.
+    /// True if each agent can prepare its copy of a physical upgrade before writes stop (standby
+    /// file linking rule, R10). Like `history`, it is sent in a separate field.
     #[serde(skip)]
     pub prepares_standbys: bool,
-    /// The service had a primary when the cutover began. `None`: the feature level is below 20, so the
-    /// coordinators neither say this nor understand [`Staged::is_archive_in_use`]. It travels as `history`
-    /// does.
+    /// True if the service had a primary when the cutover began. `None` below feature level 20,
+    /// where the coordinators neither send this nor understand
+    /// [`StagedCopyInfo::is_archive_in_use`]. Like `history`, it is sent in a separate field.
     #[serde(skip)]
     pub had_primary: Option<bool>,
 }
 
-/// What became of an agent's part in a stage.
+/// The status of one agent's work in a phase of a cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum CutoverPhaseStatus {
-    /// It goes on.
+    /// The work is still running. The text describes its progress.
     #[n(0)]
     Progress(#[n(0)] String),
-    /// It is done.
     #[n(1)]
     Done {
-        /// What people should know.
+        /// Remarks for the operator.
         #[n(0)]
         notes: Vec<String>,
-        /// The builder's copy.
+        /// The staged copy, if this agent is the one that builds it.
         #[n(1)]
         staged: Option<StagedCopyInfo>,
     },
-    /// It cannot be done, for these reasons.
+    /// The work has failed for these reasons.
     #[n(2)]
     Failed(#[n(0)] Vec<String>),
 }
 
-/// What an agent reports.
+/// An agent's report on its work in one phase of a cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct CutoverReport {
-    /// The cutover.
+    /// The revision that began the cutover.
     #[n(0)]
     pub id: Revision,
-    /// The stage.
     #[n(1)]
     pub stage: CutoverPhase,
-    /// The start of the agent. What an earlier start has made is gone.
+    /// Identifies the agent's process incarnation. Work done before an agent restart is lost.
     #[n(2)]
     pub nonce: Nonce,
-    /// What became of its part.
+    /// The status of the agent's work in this phase.
     #[n(3)]
     pub said: CutoverPhaseStatus,
 }
 
 impl CutoverOrder {
-    /// The bytes that a node sends.
+    /// Serializes the instruction for sending to an agent.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("an order has no type postcard refuses")
     }
 
-    /// Reads them back.
+    /// Parses the output of `encode`.
     ///
     /// # Errors
-    /// The decoder's.
+    /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::from_bytes(bytes)
     }
 
-    /// R2: whether this order is older than one that the agent has taken. A node that lags can send such an
-    /// order, and the agent would start a server that it has reported as stopped.
+    /// True if this instruction is older than `taken`, which the agent has already accepted. A
+    /// lagging coordinator can send such an instruction, and obeying it would start a server that
+    /// the agent has reported as stopped (halt precedence rule, R2).
     pub fn is_before(&self, taken: &Self) -> bool {
-        // A discard is asked about before its `Build`, and has no later stage.
+        // A discard waits for approval before its `Build` phase, and has no later phase.
         let stage = |it: &Self| match (&it.goal, it.stage) {
             (CutoverGoal::Discard, CutoverPhase::Build) => CutoverPhase::Ready,
             (_, stage) => stage,
@@ -299,7 +301,7 @@ impl CutoverOrder {
 }
 
 impl CutoverReport {
-    /// [`Staged::is_archive_in_use`], if the report describes a copy.
+    /// [`StagedCopyInfo::is_archive_in_use`], if the report describes a copy.
     pub const fn is_archive_in_use(&self) -> Option<bool> {
         match &self.said {
             CutoverPhaseStatus::Done { staged: Some(staged), .. } => staged.is_archive_in_use,
@@ -307,15 +309,15 @@ impl CutoverReport {
         }
     }
 
-    /// The bytes that an agent sends.
+    /// Serializes the report for sending to a coordinator.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a report has no type postcard refuses")
     }
 
-    /// Reads them back.
+    /// Parses the output of `encode`.
     ///
     /// # Errors
-    /// The decoder's.
+    /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::from_bytes(bytes)
     }

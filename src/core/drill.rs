@@ -1,4 +1,5 @@
-//! The plan of a drill, and what its probe measures (docs/drills.md).
+//! The plan of a failover drill and the drill's measurements (docs/drills.md). During a drill, a
+//! client called the probe keeps writing rows to measure downtime and data loss.
 
 use std::cmp::Reverse;
 
@@ -16,16 +17,19 @@ use crate::state::moves::Area;
 use crate::state::version::{CUTOVERS_LEVEL, DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL};
 use crate::time::WallMs;
 
-/// The longest cut. No order reaches an agent that is cut off, so a cut cannot be ended early.
+/// Maximum duration of a simulated network partition. No command reaches an isolated agent, so the
+/// partition cannot be ended early.
 pub const MAX_CUT_SECONDS: u32 = 120;
-/// How long approvers have in a drill that names no time. The service takes no writes meanwhile.
+/// Default time that approvers have to respond during a drill. The service accepts no writes
+/// meanwhile.
 pub const DEFAULT_APPROVAL_SECONDS: u32 = 120;
-/// The most time that a drill may give them.
+/// Maximum time that a drill may give approvers to respond.
 const MAX_APPROVAL_SECONDS: u32 = 600;
-/// The longest time of all stays together: the probe remembers each of its rows.
+/// Maximum total duration of a drill's timed steps. It is limited because the probe remembers every
+/// row that it writes.
 const MAX_STAY_MS: u64 = 6 * 3_600_000;
 
-/// Where a switchover goes.
+/// The target of a switchover in a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SwitchoverDestination {
     /// The best standby in the region of the primary.
@@ -40,10 +44,10 @@ pub enum SwitchoverDestination {
 }
 
 impl SwitchoverDestination {
-    /// The standby that it means while `primary` has the role: by priority, then by name.
+    /// Chooses the matching standby to replace `primary`, by priority and then by name.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Returns the reason if no standby qualifies.
     pub fn choose(
         &self,
         spec: &ServiceSpec,
@@ -71,16 +75,15 @@ impl SwitchoverDestination {
     }
 }
 
-/// What an agent does to its own instance for a drill.
+/// A fault that an agent injects into its own instance for a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DrillFault {
-    /// It kills the postmaster.
+    /// The agent kills the postmaster.
     #[n(0)]
     Kill,
-    /// It leaves the nodes, and renews nothing.
+    /// The agent disconnects from the coordinators and stops renewing its lease.
     #[n(1)]
     Cut {
-        /// For how long.
         #[n(0)]
         seconds: u32,
     },
@@ -88,28 +91,25 @@ pub enum DrillFault {
     #[n(2)]
     #[serde(skip)]
     CutReplication {
-        /// For how long.
         #[n(0)]
         seconds: u32,
     },
 }
 
-/// The part of the primary's place that a drill loses.
+/// Whether a drill simulates the loss of the primary's zone or of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OutageExtent {
-    /// Its zone.
     #[n(0)]
     Zone,
-    /// Its region.
     #[n(1)]
     Region,
 }
 
 impl OutageExtent {
-    /// The area of this primary.
+    /// Returns the zone or region that contains `primary`.
     ///
     /// # Errors
-    /// The declaration does not name it.
+    /// Fails if the declaration does not specify that zone or region.
     pub fn area_of(self, spec: &ServiceSpec, primary: &InstanceName) -> Result<Area, Reason> {
         let at = spec.instance(primary).map(|one| one.locality.clone()).unwrap_or_default();
         match self {
@@ -122,36 +122,34 @@ impl OutageExtent {
     }
 }
 
-/// One step.
+/// One step of a drill plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DrillStep {
     /// A planned change of the primary.
     #[n(0)]
     Switchover {
-        /// Where to.
         #[n(0)]
         to: SwitchoverDestination,
-        /// It may go to an instance whose commits would wait for no standby.
+        /// True if the target may be an instance that would have no synchronous standby.
         #[n(1)]
         unprotected: bool,
     },
-    /// The service stays as it is.
+    /// Waits without changing the service.
     #[n(1)]
     Stay {
-        /// For how long.
         #[n(0)]
         seconds: u32,
     },
     /// A switchover to the instance that was primary at the start.
     #[n(2)]
     Home,
-    /// A fault.
+    /// Injects a fault into an instance.
     #[n(3)]
     Strike {
-        /// Which.
         #[n(0)]
         fault: DrillFault,
-        /// Where; `None`: at the primary.
+        /// The target instance. `None` means the primary, or the farthest standby if replication is
+        /// cut.
         #[n(1)]
         instance: Option<InstanceName>,
     },
@@ -162,24 +160,24 @@ pub enum DrillStep {
         #[n(0)]
         recipe: String,
     },
-    /// A switchover out of the primary's area. The instances there stay down through the stays that follow.
+    /// Simulates the loss of the primary's zone or region with a switchover out of it. The
+    /// instances there remain down during the `Stay` steps that follow.
     #[n(5)]
     #[serde(skip)]
     Lose {
-        /// The area.
         #[n(0)]
         extent: OutageExtent,
-        /// The time that approvers have, if a failover there would need them.
+        /// The time that approvers have to respond, if a real failover would need approval.
         #[n(1)]
         answer_seconds: u32,
-        /// It may go to an instance whose commits would wait for no standby.
+        /// True if the target may be an instance that would have no synchronous standby.
         #[n(2)]
         unprotected: bool,
     },
 }
 
 impl DrillStep {
-    /// How long it takes at least.
+    /// Returns the minimum duration of the step.
     pub fn min_duration_ms(&self) -> u64 {
         match self {
             Self::Stay { seconds }
@@ -193,7 +191,7 @@ impl DrillStep {
 }
 
 impl DrillStep {
-    /// The step as a code with fields.
+    /// Describes the step as a reason code with fields.
     pub fn reason(&self) -> Reason {
         match self {
             Self::Switchover { to: SwitchoverDestination::Near, .. } => {
@@ -230,7 +228,7 @@ impl DrillStep {
 
 fields_as_reason!(DrillStep);
 
-/// What a recovery has to meet; `None`: anything.
+/// The RTO and RPO that a recovery must meet. `None` means no target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RecoveryTargets {
     /// The longest time without a write.
@@ -242,7 +240,8 @@ pub struct RecoveryTargets {
 }
 
 impl RecoveryTargets {
-    /// What these figures miss. A loss that is not known misses each target.
+    /// Returns a reason for each target that the measured downtime and loss miss. An unknown loss
+    /// misses any RPO target.
     pub fn missed_by(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<Reason> {
         let both = [("rto_ms", self.rto_ms, Some(gap_ms)), ("rpo_ms", self.rpo_ms, lost_ms)];
         let missed = both.into_iter().filter_map(|(name, target, value)| match (target?, value) {
@@ -255,10 +254,11 @@ impl RecoveryTargets {
     }
 }
 
-/// Three values that can end a drill. A plan has the limits, a report the worst values.
+/// Three metrics that abort a drill when they exceed a limit. In a plan the fields are the limits,
+/// and in a report they are the worst values measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DrillGuards {
-    /// The replay lag of a standby, outside of role changes.
+    /// The replay lag of a standby, except during role changes.
     #[n(0)]
     pub lag_ms: u64,
     /// The share of a minute in which the probe's writes failed.
@@ -270,7 +270,7 @@ pub struct DrillGuards {
 }
 
 impl DrillGuards {
-    /// The limits of a plan that names none.
+    /// The default limits.
     pub const DEFAULT: Self =
         Self { lag_ms: 2_000, probe_errors_percent: 20, probe_gap_ms: 15_000 };
 
@@ -283,7 +283,7 @@ impl DrillGuards {
         ]
     }
 
-    /// The first of these limits that `worst` passes.
+    /// Returns a reason for the first of these limits that `worst` exceeds, if any.
     pub fn first_exceeded(self, worst: Self) -> Option<Reason> {
         let ((name, limit), (_, value)) =
             self.named().into_iter().zip(worst.named()).find(|(limit, value)| value.1 > limit.1)?;
@@ -291,73 +291,72 @@ impl DrillGuards {
     }
 }
 
-/// What a probe has seen since the drill began.
+/// What the drill's test client (the probe) has measured since the drill began.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DrillMeasurements {
-    /// Rows that were acknowledged.
+    /// Number of rows whose commit was acknowledged.
     #[n(0)]
     pub acked_count: u64,
-    /// Writes that failed.
+    /// Number of writes that failed.
     #[n(1)]
     pub failed_count: u64,
     /// The longest time between two acknowledgements, or since the last one: the RTO.
     #[n(2)]
     pub gap_ms: u64,
-    /// As [`Guards::probe_errors_percent`], for the last minute.
+    /// The percentage of the last minute during which the probe's writes failed.
     #[n(3)]
     pub errors_percent: u64,
-    /// Why the newest write failed; empty: it did not.
+    /// The error of the most recent write, or empty if that write succeeded.
     #[n(4)]
     pub error: String,
-    /// What is missing in the end; `None`: the probe has not counted.
+    /// The acknowledged rows that are missing at the end of the drill, or `None` if the probe has
+    /// not counted them.
     #[n(5)]
     pub lost: Option<LostRows>,
 }
 
-/// Acknowledged rows that are gone.
+/// Rows that were acknowledged during a drill and then lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LostRows {
-    /// How many.
     #[n(0)]
     pub row_count: u64,
-    /// The longest time whose rows are all gone: the RPO.
+    /// The longest period in which all written rows were lost, which is the measured RPO.
     #[n(1)]
     pub span_ms: u64,
 }
 
-/// A drill as people write it.
+/// A drill as an operator defines it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DrillPlan {
-    /// Its name. A name runs once in each opening of its window.
+    /// The drill's name. A drill with a given name runs only once each time its window opens.
     #[n(0)]
     pub name: String,
-    /// The service.
     #[n(1)]
     pub service: ServiceName,
-    /// When steps may begin; `None`: at any time.
+    /// When steps may begin, or `None` for any time.
     #[n(2)]
     pub window: Option<WindowSchedule>,
-    /// What it has to meet. The tier of the service fills in what is missing.
+    /// The RTO and RPO to meet. Unset targets are taken from the service's tier.
     #[n(3)]
     pub targets: RecoveryTargets,
-    /// What ends it early.
+    /// The limits that abort the drill when exceeded.
     #[n(4)]
     pub guards: DrillGuards,
-    /// The steps. The way home follows them in any case.
+    /// The steps, in order. A return to the original primary always follows them.
     #[n(5)]
     pub steps: Vec<DrillStep>,
 }
 
-/// A field, what is wrong with it, and the fix.
+/// A validation error in a drill plan: the field, the problem and the fix.
 pub type DrillPlanError = (String, Reason, Reason);
 
 impl DrillPlan {
-    /// Whether it restores a backup. Such a plan has no other step.
+    /// True if the plan restores a backup. Such a plan has no other step.
     pub fn is_restore(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, DrillStep::Restore { .. }))
     }
 
-    /// The feature level that its steps need.
+    /// Returns the feature level that the plan's steps require.
     pub fn level(&self) -> u32 {
         let level = |step: &DrillStep| match step {
             DrillStep::Lose { .. }
@@ -370,15 +369,15 @@ impl DrillPlan {
         self.steps.iter().map(level).fold(DRILLS_LEVEL, u32::max)
     }
 
-    /// How long it takes at least.
+    /// Returns the minimum duration of the drill.
     pub fn min_duration_ms(&self) -> u64 {
         self.steps.iter().map(DrillStep::min_duration_ms).sum()
     }
 
-    /// Checks what can be checked without a cluster.
+    /// Validates the parts of the plan that do not depend on a cluster.
     ///
     /// # Errors
-    /// The first mistake.
+    /// Returns the first invalid field.
     pub fn check(&self, now: WallMs) -> Result<(), DrillPlanError> {
         let wrong = |field: &str, problem, fix| Err((field.to_owned(), problem, fix));
         if self.name.is_empty()
@@ -443,10 +442,11 @@ impl DrillPlan {
         }
     }
 
-    /// Checks each step against the declaration. A step that could run under some primary is no mistake.
+    /// Checks each step against the service's declaration. A step is valid if it could run with at
+    /// least one of the instances as primary.
     ///
     /// # Errors
-    /// The first mistake.
+    /// Returns the first invalid step.
     pub fn check_against_spec(&self, spec: &ServiceSpec) -> Result<(), DrillPlanError> {
         for (at, step) in self.steps.iter().enumerate() {
             let tries: Vec<_> = spec
@@ -471,10 +471,11 @@ impl DrillPlan {
 }
 
 impl DrillStep {
-    /// The instance that it acts on while `primary` has the role.
+    /// Returns the instance that the step acts on while `primary` is the primary. `home` was the
+    /// primary when the drill began.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Returns the reason if no instance qualifies.
     pub fn target_instance(
         &self,
         spec: &ServiceSpec,

@@ -1,7 +1,8 @@
-//! What an applied entry means for the shells: rows that changed (for watches and routes),
-//! sessions whose clocks start anew, audit records to keep.
+//! The effects of applying a Raft log entry, for the I/O layers: changed rows (for watches and
+//! routes), sessions whose lease clocks restart, and audit records to store.
 //!
-//! Effects never flow back into the state; losing them costs a shell a re-read, not correctness.
+//! Effects never flow back into the state, so a caller that loses them only has to read the state
+//! again.
 
 use std::sync::Arc;
 
@@ -19,54 +20,55 @@ use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::service::DeclaredService;
 use crate::state::verification::VerificationList;
 
-/// Everything one applied entry did.
+/// The reply and all effects of applying one Raft log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedEntry {
     /// The entry's index.
     pub revision: Revision,
-    /// What the proposer is told.
+    /// The reply to the proposer.
     pub reply: Reply,
     /// Rows that changed, each once with its final value, by table and key.
     pub changes: Vec<RowChange>,
-    /// What happened to session clocks.
+    /// Changes that the coordinator must make to its lease clocks.
     pub clocks: Vec<ClockEffect>,
     /// Records appended to the audit chain.
     pub audit: Vec<Arc<AuditRecord>>,
 }
 
-/// One row's new value; `None` when it is gone.
+/// The new value of one row of the replicated state. `None` means that the row was deleted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RowChange {
-    /// A service.
     Service(ServiceName, Option<Arc<DeclaredService>>),
     /// An election: its holder, value or queue.
     Election(ElectionName, Option<Arc<Election>>),
     /// A partition of a service.
     Partition(ServiceName, PartitionName, Option<Arc<Partition>>),
-    /// A service's role: its primary, sets, fence, instances.
+    /// A service's role state: its primary, synchronous standbys, open fence and instances.
     Role(ServiceName, Option<Arc<ServiceRole>>),
     /// An operation of a service; its id is the revision that began it.
     Operation(ServiceName, Revision, Option<Arc<RoleOperation>>),
     /// A step of a drill has begun or ended.
     Drill(ServiceName, Arc<DrillRow>),
-    /// Settings and work of a service.
+    /// A service's server settings and maintenance work.
     Maintenance(ServiceName, Option<Arc<Maintenance>>),
-    /// The cluster row: incarnation, timing, feature level, members' boots.
+    /// The cluster row: incarnation, timing, feature level and the members' boot counters.
     Cluster,
-    /// A new incarnation: every watch, session and lease of before is void.
+    /// A new cluster incarnation has begun, so every earlier watch, session and lease is invalid.
     Incarnation,
-    /// A pair. Where it is gone, its last row says which sites it had.
+    /// An active-active pair. For a deleted pair this is its last row, which identifies its two
+    /// halves.
     Pair(Arc<PairRow>),
     /// The newest cutover of a service.
     Cutover(ServiceName, Option<Arc<CutoverRow>>),
-    /// The annex of a service.
+    /// The additional state of a service that is stored beside its role.
     Extras(ServiceName, Option<Arc<ServiceExtras>>),
-    /// The verifications of a service, and of its pair.
+    /// The data verifications of a service and of its active-active pair.
     Verifications(ServiceName, VerificationList),
 }
 
 impl RowChange {
-    /// The service whose rows it touches. A partition is no row of a role.
+    /// Returns the service whose rows changed. Returns `None` for other rows, including partitions,
+    /// which are not part of a service's role state.
     pub fn service(&self) -> Option<&ServiceName> {
         match self {
             Self::Service(name, _)
@@ -86,13 +88,14 @@ impl RowChange {
     }
 }
 
-/// What a node's lease clocks must know (C2, C3).
+/// A session event that a coordinator's lease clocks must track, for the late coordinator expiry
+/// (C2) and bounded staleness (C3) rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockEffect {
-    /// The session was opened or renewed by this entry: its time starts anew.
+    /// This entry opened or renewed the session, so its TTL starts again.
     Renewed(SessionId),
     /// The session is gone.
     Ended(SessionId),
-    /// Everything is void.
+    /// All sessions are invalid, so all clocks are discarded.
     Reset,
 }

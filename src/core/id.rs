@@ -1,6 +1,6 @@
-//! The names of things: newtypes, so that a session is never passed where a revision is meant.
+//! Identifiers as newtypes, so that a session id cannot be passed where a revision is expected.
 //!
-//! Names are checked once, where text enters (`Name::parse`); after that a name is valid.
+//! A name is validated once, when it is parsed from text, and is valid from then on.
 
 use minicbor::{Decode, Decoder, Encode, decode};
 use serde::{Deserialize, Serialize};
@@ -35,11 +35,13 @@ macro_rules! number {
 }
 
 number!(
-    /// A coordinator process. Allocated from a committed index, never reused (I9).
+    /// Identifies a coordinator. The id comes from a committed log index and is never reused
+    /// (unique coordinator id rule, I9).
     NodeId
 );
 number!(
-    /// Index of the applied log entry; the clock of everything replicated.
+    /// The index of an applied Raft log entry. It serves as the logical clock of the replicated
+    /// state.
     Revision
 );
 number!(
@@ -47,19 +49,23 @@ number!(
     SessionId
 );
 number!(
-    /// A client lane for idempotent commands: at most one command of a lane is under way at a time.
+    /// Identifies an idempotency slot, which lets a client retry commands safely. At most one
+    /// command per slot is in flight at a time.
     ClientId
 );
 number!(
-    /// Number of a command in its lane; rises by at least one per command.
+    /// The sequence number of a command in its idempotency slot. It increases by at least one per
+    /// command.
     Serial
 );
 number!(
-    /// Number of a renewal within its session (C1, C4); 0 means "never renewed".
+    /// The sequence number of a renewal within its session. 0 means that the session was never
+    /// renewed.
     RenewalNumber
 );
 number!(
-    /// Random number naming one start of one process; tells a restarted one from the one before.
+    /// A random number that identifies one run of a process, and so distinguishes a restarted
+    /// process from its predecessor.
     Nonce
 );
 
@@ -70,16 +76,16 @@ impl Revision {
     }
 }
 
-/// Which life of the cluster an epoch belongs to (protocol.md B). Rises on every restore and on
-/// every quorum-loss recovery; the random `id` tells two restores of one backup apart.
+/// Identifies an incarnation of the cluster. A new one begins with every restore and every recovery
+/// from quorum loss, and the random `id` distinguishes two restores of the same backup.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 pub struct Incarnation {
-    /// Ordered part; goes into every [`Epoch`].
+    /// Increases with each incarnation, and is part of every [`Epoch`].
     #[n(0)]
     pub counter: u64,
-    /// Random part; an equal counter with another id is another cluster.
+    /// A random number. The same counter with a different id means a different cluster.
     #[n(1)]
     pub id: u64,
 }
@@ -92,8 +98,8 @@ impl fmt::Display for Incarnation {
 
 fields_as_text!(Incarnation);
 
-/// The fencing token of a lease: ordered, never reused, never going back, not even after a restore
-/// (S3). The field order is the order of comparison.
+/// The fencing token of a lease. Epochs strictly increase, even across a restore (monotonic epoch
+/// rule, S3). They are compared field by field, in the order of declaration.
 #[derive(
     Clone,
     Copy,
@@ -110,16 +116,16 @@ fields_as_text!(Incarnation);
     Decode,
 )]
 pub struct Epoch {
-    /// [`Incarnation::counter`] under which it was granted.
+    /// The [`Incarnation::counter`] under which the lease was granted.
     #[n(0)]
     pub incarnation: u64,
-    /// Revision of the entry that granted it.
+    /// The revision of the log entry that granted the lease.
     #[n(1)]
     pub revision: Revision,
 }
 
 impl Epoch {
-    /// "No epoch yet": below every granted one.
+    /// Stands for "no epoch yet", and is lower than every granted epoch.
     pub const NONE: Self = Self { incarnation: 0, revision: Revision(0) };
 }
 
@@ -131,10 +137,9 @@ impl fmt::Display for Epoch {
 
 fields_as_text!(Epoch);
 
-/// Why a text is not a name.
+/// Why a string is not a valid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing was given.
     #[error("it is empty")]
     Empty,
     /// Longer than [`MAX_NAME_BYTES`].
@@ -177,14 +182,14 @@ macro_rules! name {
             }
         }
         impl $name {
-            /// Checks `text` and makes it a name.
+            /// Validates `text` and converts it to a name.
             ///
             /// # Errors
-            /// [`NameError`] says which rule it breaks.
+            /// [`NameError`] tells which rule the text violates.
             pub fn parse(text: &str) -> Result<Self, NameError> {
                 check_name(text).map(|()| Self(text.to_owned()))
             }
-            /// The text itself.
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -229,15 +234,16 @@ name!(
     InstanceName
 );
 name!(
-    /// A plain election: one leader among clients.
+    /// The name of a leader election among client applications.
     ElectionName
 );
 name!(
-    /// A share of an active-active database that one site, or one instance, owns at a time.
+    /// The name of a part of an active-active database that has one owner at a time: one half of
+    /// the pair, or one instance.
     PartitionName
 );
 
-/// Where something runs. Empty parts mean "not said".
+/// The region, zone and host where something runs. An empty field is unspecified.
 #[derive(
     Clone,
     Debug,
@@ -253,10 +259,10 @@ name!(
     Decode,
 )]
 pub struct Locality {
-    /// A region: what a disaster takes whole.
+    /// The region, which a disaster may take down as a whole.
     #[n(0)]
     pub region: String,
-    /// A zone of the region: what one power feed or switch takes.
+    /// The zone within the region, which shares a power feed or a switch.
     #[n(1)]
     pub zone: String,
     /// A host of the zone.
@@ -265,7 +271,7 @@ pub struct Locality {
 }
 
 impl Locality {
-    /// Whether this place lies in `wanted`; its empty parts want nothing.
+    /// True if this locality lies within `required`, whose empty fields match anything.
     pub fn within(&self, required: &Self) -> bool {
         let fits = |required: &str, here: &str| required.is_empty() || required == here;
         fits(&required.region, &self.region)
@@ -275,7 +281,7 @@ impl Locality {
 }
 
 impl Locality {
-    /// The smallest failure that is known to take both places.
+    /// Returns the smallest failure domain that is known to contain both localities.
     pub fn shares(&self, other: &Self) -> Shared {
         let is_same = |one: &str, other: &str| !one.is_empty() && one == other;
         let may_be = |one: &str, other: &str| one.is_empty() || other.is_empty() || one == other;
@@ -291,14 +297,14 @@ impl Locality {
     }
 }
 
-/// What two places have in common.
+/// The smallest failure domain that two localities have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
-    /// No zone.
+    /// They are not known to share a zone or a host.
     Nothing,
-    /// Their zone.
+    /// They are in the same zone.
     Zone,
-    /// Their host, and its zone if it has one.
+    /// They are on the same host.
     Host,
 }
 

@@ -1,30 +1,35 @@
-//! regent-core: everything Regent decides, as pure functions of what it was told.
+//! regent-core: all of Regent's decisions, as pure functions of their inputs.
 //!
-//! No tokio, tonic, clock, randomness, environment or file may enter here: two replicas given the
-//! same entries must end byte-equal (S9), and a test must be able to replay any history. The shells
-//! gather facts, ask this crate, do what it says and report back.
+//! This crate must not use tokio, tonic, clocks, randomness, the environment or files. Two replicas
+//! that apply the same entries must end with identical bytes, and a test must be able to replay any
+//! history. The I/O layers gather facts, call this crate, carry out its decisions and report the
+//! results.
 //!
 //! # Map
 //!
 //! - [`id`], [`time`], [`limits`]: identifiers, units of time and size limits.
-//! - [`command`], [`reply`], [`effect`]: the whole vocabulary between core and shells.
+//! - [`command`], [`reply`], [`effect`]: the messages between this crate and the I/O layers.
 //! - [`mod@reason`]: refusals, verdicts and outcomes as codes with fields, and their sentences.
-//! - [`spec`]: what a service may be declared as, and how a wrong one is refused.
-//! - [`timing`]: C6, the shortest ttl a cluster can keep.
-//! - [`authz`]: what each role may do (S15); everything else is denied.
+//! - [`spec`]: service declarations and their validation.
+//! - [`timing`]: the shortest lease TTL that a cluster can sustain (lease timing budget, C6).
+//! - [`authz`]: the permissions of each role; everything else is denied.
 //! - [`state`]: `State::apply(entry) -> Applied`, the replicated state machine.
-//! - [`lease`]: the clocks of holders (C1) and nodes (C2, C3), half-dead links (C5), skew (C9).
-//! - [`role`]: the words of a role change: positions, sets, directives, receipts, observations.
-//! - [`decide`]: what the leader proposes automatically: the expiry of leases (C4, C8), role changes.
-//! - [`agent`]: the sidecar of an instance: the next step, as a function of what it knows.
-//! - [`site`]: the words between the log and the two sites of an active-active database.
-//! - [`route`]: where clients are sent: configurations for routers.
+//! - [`lease`]: lease clocks of holders and coordinators, stale renewals, and clock skew.
+//! - [`role`]: the types of a role change: WAL positions, synchronous standbys, desired roles,
+//!   fence acknowledgements, observations.
+//! - [`decide`]: what the Raft leader proposes automatically: lease expiries and role changes.
+//! - [`agent`]: the next step of an instance's agent, as a function of what the agent knows.
+//! - [`site`]: the messages between the coordinators and the two halves of an active-active pair.
+//! - [`route`]: where clients are sent, and configurations for routers.
 //!
-//! # Invariants kept here (numbers of protocol.md)
+//! # Invariants (numbered as in protocol.md)
 //!
-//! S3 epochs strictly rise per key · S5 lease intervals of two holders do not overlap · S9 replicas
-//! that applied the same index have byte-equal state · S12 a watcher sees every change once, in
-//! order · S14 the audit chain holds every change and every refused attempt · S15 rights.
+//! - Monotonic epoch (S3): the epochs of each key strictly increase.
+//! - Lease exclusivity (S5): the lease intervals of two holders never overlap.
+//! - Deterministic state machine (S9): replicas that applied the same index have identical state.
+//! - Ordered watch delivery (S12): a watcher sees every change once, in order.
+//! - Audit completeness (S14): the audit chain records every change and every refused attempt.
+//! - Access control (S15): an identity can do only what its role and its binding allow.
 
 #[macro_use]
 mod string_enum;

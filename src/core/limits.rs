@@ -1,115 +1,134 @@
-//! Every bound of the core in one place, each with its reason. A bound that is hit is a rejection
-//! that names it, never a panic and never a silent drop.
+//! All size and time limits of the core, each with its reason. Exceeding a limit causes a rejection
+//! that names the limit, never a panic or a silent drop.
 
-/// A name: long enough for `<team>/<service>-<site>`, short enough for a metric label.
+/// Maximum length of a name: long enough for `<team>/<service>-<site>`, and short enough for a
+/// metric label.
 pub const MAX_NAME_BYTES: usize = 128;
-/// A proclaimed value: an address and a few hints, not a document; it is replicated on every
-/// change.
+/// Maximum size of the value that an election's leader publishes. It is meant for an address and a
+/// few hints, because it is replicated on every change.
 pub const MAX_VALUE_BYTES: usize = 16 * 1024;
-/// One encoded command. A renewal batch of 10,000 sessions takes about 300 KiB.
+/// Maximum size of an encoded command. A renewal batch of 10,000 sessions takes about 300 KiB.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
-/// Renewals in one entry: bounds the time one apply can take.
+/// Maximum number of renewals in one log entry, which bounds the time needed to apply it.
 pub const MAX_RENEWALS_PER_ENTRY: usize = 10_000;
-/// Sessions in a cluster: ten times what the lease benchmark holds.
+/// Maximum number of sessions in a cluster, ten times as many as the lease benchmark opens.
 pub const MAX_SESSIONS: usize = 1_000_000;
-/// Sessions of one client or agent: more than twice the lease benchmark from one certificate, and
-/// few enough that no single one takes the cluster's sessions from all others.
+/// Maximum number of sessions of one client or agent. It is more than twice what the lease
+/// benchmark opens with one TLS certificate, but prevents one owner from using up the cluster's
+/// sessions.
 pub const MAX_SESSIONS_PER_OWNER: usize = 250_000;
-/// Services in a cluster (routing is sized for 10,000).
+/// Maximum number of services in a cluster. Routing is sized for 10,000.
 pub const MAX_SERVICES: usize = 20_000;
-/// Instances of one service.
 pub const MAX_INSTANCES: usize = 64;
-/// Partitions of one active-active service.
+/// Maximum number of partitions of one active-active service.
 pub const MAX_PARTITIONS: usize = 4_096;
-/// Elections in a cluster.
+/// Maximum number of leader elections in a cluster.
 pub const MAX_ELECTIONS: usize = 200_000;
-/// Candidates waiting in one election.
+/// Maximum number of candidates that wait in one election.
 pub const MAX_CANDIDATES: usize = 1_024;
-/// Client lanes whose last reply is remembered; of the principal with the most lanes the one idle
-/// longest is forgotten first.
+/// Maximum number of idempotency slots, each of which stores a client's last reply. At the limit,
+/// the principal with the most slots loses the one that has been idle longest.
 pub const MAX_IDEMPOTENCY_SLOTS: usize = 65_536;
-/// Audit records kept in memory and snapshots; older ones live in the node's history store.
+/// Number of audit records kept in memory and in snapshots. Older records are in the coordinator's
+/// history store.
 pub const AUDIT_WINDOW: usize = 10_000;
-/// Refused attempts in one entry; more of one second are counted, not listed.
+/// Maximum number of refused attempts listed in one log entry. Further attempts in the same second
+/// are only counted.
 pub const MAX_REFUSALS_PER_ENTRY: usize = 64;
-/// Free text of people (reasons, comments).
+/// Maximum length of free text from operators, such as reasons and comments.
 pub const MAX_TEXT_BYTES: usize = 1_024;
-/// Highest clock-rate difference between two machines that leases survive (rho, protocol.md A1),
-/// in parts per million: 1 %.
+/// The largest difference in clock rate between two machines that leases tolerate, in parts per
+/// million (1%). This is rho in the bounded clock drift assumption (A1).
 pub const MAX_CLOCK_DRIFT_PPM: u64 = 10_000;
-/// A clock difference above this is alarmed (0.2 %), long before [`RHO_PPM`] is reached.
+/// The difference in clock rate (0.2%) above which an alarm is raised, long before
+/// [`MAX_CLOCK_DRIFT_PPM`] is reached.
 pub const CLOCK_DRIFT_ALARM_PPM: u64 = 2_000;
-/// How long a host's clock may stop while its peers' run (protocol.md A1), in milliseconds.
+/// How long a host's clock may stop while other clocks keep running, under the bounded clock drift
+/// assumption (A1).
 pub const PAUSE_MARGIN_MS: u64 = 250;
-/// After this long without a renewal that names it, a granted lease is given to the next (C8).
+/// If no renewal confirms a granted lease within this time, the lease goes to the next candidate
+/// (grant confirmation rule, C8).
 pub const GRANT_TIMEOUT_MS: u64 = 2_000;
-/// Elections granted in one entry when a new life opens its grants: applies in a few milliseconds.
+/// Maximum number of election leases granted in one log entry when a new cluster incarnation starts
+/// granting. Such an entry applies in a few milliseconds.
 pub const MAX_GRANTS_PER_ENTRY: usize = 1_000;
-/// How long a ttl a new life of the cluster waits out at least before it grants anything: the usual
-/// one, and half as much again, for sessions that the state it begins with knows nothing of.
+/// The minimum TTL that a new cluster incarnation waits out before it grants any lease. It is 1.5
+/// times the default TTL, to allow for sessions that the restored state does not contain.
 pub const MIN_INCARNATION_WAIT_MS: u64 = 15_000;
-/// How long a primary may outlive an agent that was stopped on purpose, in milliseconds (protocol.md E6).
-/// A package upgrade or a restart on a busy host fits into it.
+/// How long a primary may keep running after its agent was stopped on purpose (shutdown grace
+/// period, E6). It is enough for a package upgrade or a restart on a busy host.
 pub const AGENT_GRACE_MS: u64 = 30_000;
-/// Longest ttl a session may ask for: one day.
+/// The longest TTL that a session may request: one day.
 pub const MAX_TTL_MS: u64 = 86_400_000;
-/// Bytes of values that the candidates of one election may queue together: each change of an
-/// election copies and hashes its row.
+/// Maximum total size of the values of an election's waiting candidates. It is limited because each
+/// change of an election copies and hashes its row.
 pub const MAX_QUEUE_BYTES: usize = 256 * 1024;
-/// Elections that one session may lead or wait in: bounds what the end of one session costs.
+/// Maximum number of elections that one session may lead or wait in, which bounds the cost of
+/// ending a session.
 pub const MAX_ELECTIONS_PER_SESSION: usize = 4_096;
-/// Nodes whose starts are remembered: far above any membership; ids are never reused, so rows of
-/// nodes long gone stay.
+/// Maximum number of coordinators whose starts are recorded. It is far above any real membership,
+/// because ids are never reused and the rows of removed coordinators remain.
 pub const MAX_NODES: usize = 1_024;
-/// Operations of a service that are remembered: what people ask about after a bad week.
+/// Number of operations kept per service, enough to review a bad week.
 pub const MAX_OPERATIONS_PER_SERVICE: usize = 32;
-/// Phases in an operation's history; an operation that asks people again and again ends here.
+/// Maximum number of phases in an operation's history. It bounds an operation that keeps requesting
+/// approval.
 pub const MAX_PHASES: usize = 64;
 /// How far above the primary's timeline a timeline of the archive is still skipped. A promotion writes one
 /// file for each skipped number, so a stray file with a huge number must not delay a failover.
 pub const MAX_SKIPPED_TIMELINES: u32 = 1_000;
-/// Sync sets of a service that are not covered yet: each change adds one until the primary covers.
+/// Maximum number of earlier sets of synchronous standbys whose commits are not yet known to be
+/// replicated to the current set. Each change of the set adds one until the primary confirms
+/// replication.
 pub const MAX_UNCOVERED_SETS: usize = 64;
-/// Watermarks remembered of a primary. At two renewals a second they cover some fifteen seconds of
-/// writes, five times the usual ttl. A candidate that is further behind lacks more than an operator
-/// allows without being asked.
+/// Number of a primary's recent WAL positions (watermarks) that are kept. At two renewals per
+/// second they span about fifteen seconds of writes, five times the default TTL. A candidate that
+/// is further behind lacks more data than an operator would accept without an approval.
 pub const MAX_WATERMARKS: usize = 32;
-/// Policies of a service that its holder has not taken up; more are merged into one as careful.
+/// Maximum number of earlier policies kept until the primary confirms the new one. Additional ones
+/// are merged into a policy that is at least as safe.
 pub const MAX_FORMER_POLICIES: usize = 8;
-/// Automatic failovers of a service that flap control looks back at.
+/// Number of a service's recent automatic failovers that are kept to detect flapping.
 pub const MAX_FAILOVERS_KEPT: usize = 16;
-/// No time of a Raft profile is longer: ten minutes. Keeps every sum of C6 far from overflow.
+/// Upper limit (ten minutes) for every duration in a Raft timing profile. It keeps the sums of the
+/// lease timing budget (C6) far from overflow.
 pub const MAX_PROFILE_MS: u64 = 600_000;
-/// Kinds of refused attempts remembered, so that the same one repeated is counted, not listed.
+/// Number of kinds of refused attempts that are remembered, so that a repeated attempt is counted
+/// instead of listed again.
 pub const MAX_REFUSAL_KINDS: usize = 128;
-/// Kinds of refused attempts of one principal listed before they are only counted.
+/// Number of kinds of refused attempts that are listed for one principal. Further ones are only
+/// counted.
 pub const MAX_REFUSAL_KINDS_PER_PRINCIPAL: usize = 32;
-/// A refused attempt repeated within so many entries is counted, not listed: some seconds of a busy
-/// cluster.
+/// A refused attempt that repeats within this many log entries is counted instead of listed. On a
+/// busy cluster that is a few seconds.
 pub const REFUSAL_REPEAT_ENTRIES: u64 = 10_000;
-/// People that a policy can name as approvers, and answers that one question keeps.
+/// Maximum number of approvers in a policy, and of votes stored for one approval request.
 pub const MAX_APPROVERS: usize = 32;
-/// Moves that are kept, with those that are over.
+/// Number of evacuations and failbacks (moves) that are kept, including finished ones.
 pub const MAX_MOVES: usize = 64;
-/// Operations that one move can run at the same time.
+/// Maximum number of operations that one evacuation or failback runs concurrently.
 pub const MAX_PARALLEL_OPERATIONS: u32 = 64;
-/// How long the clock of a primary may stand still during its hold, in all (K6).
+/// The total time for which a primary's clock may stop during failsafe mode. The failsafe expiry
+/// rule (K6) allows for it.
 pub const FAILSAFE_PAUSE_MARGIN_MS: u64 = 1_000;
-/// Windows that are kept, with those that are over.
+/// Number of scheduled windows (such as freezes and maintenance) that are kept, including past
+/// ones.
 pub const MAX_WINDOWS: usize = 256;
-/// Names in the selector of a window, and tags of a service.
+/// Maximum number of names in a window's service selector, and of tags on a service.
 pub const MAX_SELECTOR_NAMES: usize = 64;
-/// Drills that are kept. The audit chain has the outcomes of older ones.
+/// Number of drills that are kept. The outcomes of older ones remain in the audit chain.
 pub const MAX_DRILLS: usize = 256;
-/// Steps of a drill.
 pub const MAX_DRILL_STEPS: usize = 32;
-/// Outages that are kept of one service: a year of weekly drills.
+/// Number of outages kept per service, enough for a year of weekly drills.
 pub const MAX_OUTAGES: usize = 128;
-/// Pairs in a cluster. A site's pair is found by a search through all of them.
+/// Maximum number of active-active pairs in a cluster. Finding the pair that a service belongs to
+/// scans all of them.
 pub const MAX_PAIRS: usize = 256;
-/// Partitions of one pair. Each order names all of them.
+/// Maximum number of partitions of one active-active pair. Each instruction to an agent lists all
+/// of them.
 pub const MAX_PAIR_PARTITIONS: usize = 256;
-/// Tables that a pair names as shared, or as local.
+/// Maximum number of tables that an active-active pair declares as shared, or as local.
 pub const MAX_PAIR_TABLES: usize = 1_024;
-/// Bindings in a cluster. One answer lists all of them, and a pattern binds many identities.
+/// Maximum number of access-control bindings in a cluster. One response lists all of them, and a
+/// pattern can bind many identities.
 pub const MAX_BINDINGS: usize = 1_024;

@@ -1,362 +1,480 @@
-//! Rules that tests, the simulator and the fault suite leave out, one at a time, to show that they notice.
+//! Mutation testing for safety rules. Tests, the simulator and the fault suite disable one rule at
+//! a time, to show that they detect the resulting violation.
 //!
-//! Without the feature `mutants`, which the product does not enable, [`leaves_out`] is `false` and
-//! nothing can change that. With it a thread says which rule its own runs leave out, or a test build
-//! says so for its whole process.
+//! Without the `mutants` feature, which the product does not enable, [`leaves_out`] always returns
+//! `false`. With it, a rule can be disabled for one thread or for a whole test process.
 
-/// One rule.
+/// A safety rule that tests can disable. Each variant is named after the rule, and its comment
+/// describes the faulty behavior without the rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// D, OUT (c): one receipt of each set is enough.
+    /// Breaks fencing proof (D2): one fence acknowledgement from each set of synchronous standbys
+    /// is enough.
     OutCounts,
-    /// D, COMPLETE: any recruit is complete.
+    /// Breaks candidate completeness (D3): any detached standby counts as having every acknowledged
+    /// commit.
     CompleteOverSets,
-    /// D, FREE: a candidate needs no receipt that says where its WAL ends. Nothing breaks without
-    /// this rule alone. COMPLETE asks for that receipt as well, and people are asked only about a
-    /// candidate that has one.
+    /// Breaks candidate eligibility (D4): a candidate needs no fence acknowledgement that states
+    /// where its WAL ends. This alone causes no failure, because candidate completeness (D3) and
+    /// approval requests require that acknowledgement too.
     FreeReceipt,
-    /// D, grant: C forgets the sets of before.
+    /// Breaks sync set retention (D5): a grant forgets the earlier sets of synchronous standbys.
     UncoveredKept,
-    /// D, H: what a grant excuses is forgotten at once, and not when its holder has covered its set.
+    /// The data loss that a grant accepts is forgotten immediately, instead of when the new primary
+    /// has replicated to its synchronous standbys.
     LossKept,
-    /// D, Covered: names are in force as soon as they are written.
+    /// Breaks sync set coverage (D6): `synchronous_standby_names` counts as in effect as soon as it
+    /// is written.
     CoveredByNewTransaction,
-    /// D: a receipt is sent before what it promises is on disk, the order to promise it included.
+    /// Breaks durable fence acknowledgement (D1): the agent sends the acknowledgement before its
+    /// promise, and the instruction that required it, are on disk.
     PromiseSynced,
-    /// B, S4: a directive below the highest is obeyed.
+    /// Breaks directive ordering (B2) and the stale command rule (S4): the agent obeys a desired
+    /// role that is older than the newest one.
     LowerDirectiveRefused,
-    /// B: any start is accepted.
+    /// Breaks the start counter rule (B3): every agent start is accepted.
     StartsJudged,
-    /// C1: the holder's clock needs no margin.
+    /// Breaks early holder expiry (C1): the lease holder applies no safety margin to its clock.
     HolderMargin,
-    /// C1: the time to stop is not planned for.
+    /// Breaks early holder expiry (C1): the lease holder reserves no time for stopping.
     FenceBudget,
-    /// C2: a session may be taken when three quarters of its time are over, the longest that its epoch
-    /// was ever promised.
+    /// Breaks late coordinator expiry (C2): a session may expire after three quarters of the
+    /// longest TTL of its epoch.
     LaterClock,
-    /// C8: a grant counts before a renewal named it.
+    /// Breaks grant confirmation (C8): a new primary acts on its grant before a renewal has
+    /// confirmed it.
     GrantRenewed,
-    /// D, detach: the upstream stays on disk.
+    /// A standby that detaches from the old primary leaves its upstream configured on disk.
     DetachedOnDisk,
-    /// D: a candidate is promoted without the names of its set. Nothing breaks without this rule
-    /// alone. The names on a standby match no standby, and a primary lets clients in only after a
-    /// commit was proved under the names of its set.
+    /// A candidate is promoted without setting `synchronous_standby_names` first. This alone causes
+    /// no failure, because a standby's setting matches no standby, and a primary admits clients
+    /// only after a test commit under the correct setting.
     NamesBeforePromotion,
-    /// D: one set follows another directly.
+    /// Breaks sync set transition (D7): one set of synchronous standbys directly replaces another.
     NamesThroughNobody,
-    /// E3: an instance that is down stays what it was.
+    /// Breaks manual start lockout (E3): a stopped instance keeps its previous role on disk.
     ClosedOnDisk,
-    /// E4: any renewal starts a primary again.
+    /// Breaks in-place restart (E4): any renewal allows a crashed primary to restart, even one sent
+    /// before the crash.
     RenewalAfterCrash,
-    /// K: a primary that is shut needs no deadline, in whatever mode.
+    /// A primary that rejects clients runs without a fencer deadline, in any mode.
     ShutKeepsDeadline,
-    /// D: renewals go on under a fence.
+    /// Lease renewals are still accepted while the primary is being fenced.
     FenceRefusesRenewals,
-    /// K: certificates count though a fence is known. No write breaks without this rule alone: a
-    /// certificate is the return of a commit under the committed set, and OUT (c) proves that none
-    /// returns any more. What it ends in time is reads of what has been replaced.
+    /// Breaks the failsafe latch (K2): quorum confirmations count although the agent knows of a
+    /// fence. This alone loses no write, because a confirmation is a commit acknowledged by the
+    /// synchronous standbys, and the fencing proof (D2) shows that no such commit can succeed. The
+    /// latch limits stale reads from a replaced primary.
     CertificatesLatched,
-    /// D: standbys are detached before the old primary has resigned.
+    /// In a switchover, the standbys are detached before the old primary has stepped down.
     CutAfterResign,
-    /// H: any loss is within the bound.
+    /// Breaks bounded data loss (S7): any loss counts as within the bound.
     LossBound,
-    /// D, receipts: the end of the WAL of an instance that is down is said with the epochs that this
-    /// start of its agent has seen, and not with those that the WAL may carry.
+    /// The fence acknowledgement of a stopped instance labels its WAL end with the epochs seen
+    /// since the agent started, instead of the epochs that the WAL may contain.
     EndCarriesDirective,
-    /// D (docs/adr/0012): a promotion takes the next number that its instance knows of.
+    /// Breaks unique timeline (D9, docs/adr/0012): a promotion takes the next timeline number that
+    /// its own instance knows of.
     TimelineSetAside,
-    /// E5: the receipts of the sync set prove the end of a paused primary whose commits skip that set.
+    /// Breaks maintenance pause (E5): acknowledgements from the synchronous standbys count as
+    /// fencing a paused primary, although its commits do not wait for them.
     UnprotectedPauseAsks,
-    /// E6: a primary gets a grace period although the expiry of its lease may count as a proof.
+    /// Breaks shutdown grace period (E6): a primary gets the grace period although its lease expiry
+    /// may count as a fencing proof.
     GraceNeedsQuorum,
-    /// E6: the grace period begins before a renewal has told the log of it.
+    /// Breaks shutdown grace period (E6): the grace period begins before a renewal has recorded it
+    /// in the Raft log.
     GraceAfterCommit,
-    /// E6: the next agent calls its fencer armed while that still has the long deadline.
+    /// Breaks shutdown grace period (E6): the next agent reports that its fencer enforces the lease
+    /// while the fencer still has the extended deadline.
     WeakUntilShortened,
-    /// E6: the wait after a restore of the coordinators is shorter than the grace period.
+    /// Breaks shutdown grace period (E6): the wait after a restore of the coordinators is shorter
+    /// than the grace period.
     RestoreAwaitsGrace,
-    /// K10: a renewal makes a promise that the record on disk does not cover.
+    /// Breaks failsafe state persistence (K10): a renewal makes a promise that the record on disk
+    /// does not include.
     RecordedFirst,
-    /// K10: the agent assumes that a failed write has left the old record on disk.
+    /// Breaks failsafe state persistence (K10): the agent assumes that a failed write left the old
+    /// record on disk.
     FailedWriteMayLand,
-    /// K10: the hold limit counts from the restart of the agent.
+    /// Breaks failsafe state persistence (K10): the failsafe time limit starts again when the agent
+    /// restarts.
     LimitOutlastsRestart,
-    /// K10: the record of an earlier server or fencer counts.
+    /// Breaks failsafe state persistence (K10): the agent trusts a record written for an earlier
+    /// server or fencer.
     RecordOfSameServer,
-    /// E5: a pause is obeyed below the level at which renewals can say so.
+    /// Breaks maintenance pause (E5): the agent obeys a pause at a feature level at which renewals
+    /// cannot report it.
     PauseNeedsLevel,
-    /// E5: the fencer loses its deadline before a renewal that names the pause is in the log.
+    /// Breaks maintenance pause (E5): the fencer drops its deadline before a renewal that reports
+    /// the pause is committed.
     PauseCommitted,
-    /// E5: a lapse proves an end, whatever the last renewal said of a pause.
+    /// Breaks maintenance pause (E5): lease expiry counts as a fencing proof even if the last
+    /// renewal reported a pause.
     LapseUnpaused,
-    /// C8: a lease of an earlier grant counts under the directive of a later one. Nothing breaks
-    /// without this rule alone. An instance that leads no more was ended, and after that no earlier
+    /// Breaks grant confirmation (C8): the lease of an earlier grant counts for a later grant. This
+    /// alone causes no failure, because a deposed primary is stopped, and after that no earlier
     /// renewal counts.
     LeaseOfGrant,
-    /// E2: a start that is said again is no stranger to the lease.
+    /// Breaks agent takeover (E2): an agent that repeats its start request is treated as entitled
+    /// to the existing lease.
     StrangerWaits,
-    /// E4: a primary that was ended by order is started again by a renewal of before.
+    /// Breaks in-place restart (E4): a primary that the coordinators stopped restarts on the
+    /// strength of an earlier renewal.
     RenewalAfterStop,
-    /// D, OUT (a): what a fencer saw in another boot of a machine proves an end in this one.
+    /// Breaks fencing proof (D2): what a fencer observed in another boot of the machine counts as
+    /// proof for the current boot.
     ProofOfThisBoot,
-    /// D, OUT (a) and (b), E1: a fencer without a namespace proves an end as any other.
+    /// Breaks fencing proof (D2) and process containment (E1): a fencer without a PID namespace is
+    /// trusted like any other.
     WeakProvesNothing,
-    /// S8: an agent is named the primary by what its loop last knew, whenever it is asked.
+    /// Breaks route freshness (S8): an agent answers that it is primary from its last known state,
+    /// however old that state is.
     NamingEnds,
-    /// D: a standby is promoted with its readers in.
+    /// Breaks promotion client lockout (D8): a standby is promoted while its read-only clients are
+    /// still connected.
     ReadersShut,
-    /// C3: a node believes a renewal from when it applied it, and not from when it asked for a read index
-    /// below it.
+    /// Breaks bounded staleness (C3): a coordinator counts a renewal from when it applied it,
+    /// instead of from when it requested an earlier read index.
     BelievedFromRound,
-    /// S8: a node's routes name the holder of a lease, whatever the node believes.
+    /// Breaks route freshness (S8): a coordinator routes clients to the lease holder even if it no
+    /// longer considers the lease valid.
     RoutesBelieve,
-    /// K9: the leader confirms a hold although the primary is fenced.
+    /// Breaks failsafe write route (K9): the Raft leader confirms failsafe mode although the
+    /// primary is being fenced.
     HeldRouteUnfenced,
-    /// K9: a confirmation lasts a whole ttl, however old the standbys' reports are.
+    /// Breaks failsafe write route (K9): a confirmation lasts a whole TTL, however old the
+    /// standbys' reports are.
     HeldRouteAges,
-    /// K9: in lease mode a keepalive confirms a hold, although the witness has flushed no new WAL.
+    /// Breaks failsafe write route (K9): in lease mode a keepalive confirms failsafe mode, although
+    /// the witness has flushed no new WAL.
     HeldRouteByFlush,
-    /// S8 (docs/adr/0015): a planned fence waits for no router.
+    /// Breaks route freshness (S8, docs/adr/0015): a switchover fences the primary without waiting
+    /// for routers.
     RoutesFirst,
-    /// V1: each stop passes the check.
+    /// Breaks disruption permit (V1): every voluntary stop passes the safety check.
     StopChecked,
-    /// V2: a permit outlasts the loss of a standby on which it relies.
+    /// Breaks permit revocation (V2): a permit stays valid after the loss of a standby on which it
+    /// relies.
     LossRevokes,
-    /// B3a: a new host in the place of a lost one may bring data with it.
+    /// Breaks host replacement (B3a): the replacement of a lost host may bring existing data with
+    /// it.
     SuccessorIsEmpty,
-    /// K5: certificates count beyond the hold limit.
+    /// Breaks failsafe time limit (K5): quorum confirmations still count after the limit.
     CertificatesEnd,
-    /// K6: a hold lapses after half of its limit.
+    /// Breaks failsafe expiry (K6): the Raft leader waits for only half of the failsafe time limit.
     HoldWaited,
-    /// K5: a limit is dropped as soon as the policy drops it.
+    /// Breaks failsafe time limit (K5): the agent drops the limit as soon as the policy drops it.
     PromiseBinds,
-    /// K6: a hold lapses by what an earlier start of the agent promised.
+    /// Breaks failsafe expiry (K6): the Raft leader relies on a time limit that the agent promised
+    /// before it restarted.
     HoldOfThisStart,
-    /// K6: a hold lapses though an earlier run of the fencer had no limit.
+    /// Breaks failsafe expiry (K6): failsafe mode counts as expired although an earlier run of the
+    /// fencer had no limit.
     HoldOfEachRun,
-    /// H1: one yes grants an approval.
+    /// Breaks distinct approvers (H1): a single vote is enough for any approval.
     VotesCounted,
-    /// H1: the requester's own yes counts.
+    /// Breaks distinct approvers (H1): the requester's own vote counts.
     TwoPerson,
-    /// H2: an approval allows a candidate that holds less than was shown.
+    /// Breaks approval scope (H2): an approval allows a candidate that has less data than the
+    /// approvers were shown.
     CeilingsBind,
-    /// H2: an approval counts after its time.
+    /// Breaks approval scope (H2): an approval stays valid after its time limit.
     ApprovalExpires,
-    /// H3: a question before the fence stays open after a renewal.
+    /// Breaks cross-region approval (H3): an approval request made before the fence stays open
+    /// after the primary renews its lease.
     RenewalWithdraws,
-    /// H3: the policy allows a loss that people have denied.
+    /// Breaks cross-region approval (H3): the policy allows a loss that the approvers have denied.
     DenialStays,
-    /// H6: a yes that lets a failover pass a freeze stays as an approval of the grant.
+    /// Breaks freeze window approval (H6): an approval to fail over during a freeze also counts as
+    /// an approval of the grant.
     FreezeYesSpent,
-    /// H4: an approved loss goes before an old primary that is back.
+    /// Breaks returning primary precedence (H4): an approved lossy failover proceeds although the
+    /// old primary is back.
     HolderFirst,
-    /// H5: one person can weaken a policy that needs two.
+    /// Breaks guarded declaration change (H5): one person can weaken a policy that requires two.
     PolicyGuarded,
-    /// D14: each end of a fence hook proves that the host is off.
+    /// Breaks verified fence hook (D14): any exit of a fence hook counts as proof that the host is
+    /// off.
     HookVerified,
-    /// D14: an instance is granted while a hook may still switch its host off.
+    /// Breaks verified fence hook (D14): an instance is made primary while a hook may still power
+    /// off its host.
     HookEnds,
-    /// With `sync_scope = "region"`, standbys of each region are members.
+    /// With `sync_scope = "region"`, standbys in other regions also become synchronous standbys.
     SetOfRegion,
-    /// With `sync_scope = "any"`, the standbys near the primary are a quorum.
+    /// With `sync_scope = "any"`, the standbys near the primary can form a quorum without a remote
+    /// one.
     RemoteInEachQuorum,
-    /// With `sync_scope = "any"`, the last remote member leaves though the policy blocks.
+    /// With `sync_scope = "any"`, the last remote synchronous standby is removed although the
+    /// policy requires writes to block.
     LastRemoteStays,
-    /// The set of a grant takes recruits from outside the candidate's region.
+    /// A new primary's synchronous standbys include standbys outside its region.
     SetFollowsCandidate,
-    /// D, FREE: a candidate may be outside `primary_regions`.
+    /// Breaks candidate eligibility (D4): a candidate may be outside `primary_regions`.
     PrimaryRegions,
     /// An instance may be declared outside `data_regions`.
     DataRegions,
-    /// Each role that declares services may add a region to their lists.
+    /// Any role that may declare services can add a region to their lists of allowed regions.
     AdminWidens,
-    /// The voters survive the loss of an area that has half of them.
+    /// The Raft voters are assumed to survive the loss of a zone or region that contains half of
+    /// them.
     MajorityOutside,
-    /// The leader hands over to a preferred region at once.
+    /// The Raft leader transfers leadership to a preferred region immediately, without waiting for
+    /// a quiet period.
     LeaderMovesWhenIdle,
-    /// A switchover is fenced however far its candidate is behind.
+    /// A switchover fences the primary however far its candidate is behind.
     CatchUpFirst,
-    /// A switchover to another region waits for no standby there.
+    /// A switchover to another region does not wait for the standbys in that region to catch up.
     StandbysCatchUp,
-    /// H: the guaranteed loss ends at the last renewal, and not with the hold.
+    /// The guaranteed loss bound counts writes only until the last renewal, instead of until the
+    /// end of failsafe mode.
     LossUntilHoldEnds,
-    /// A failover takes an instance in a closed area as any other.
+    /// A failover does not avoid instances in an evacuated zone or region.
     FailoverAvoidsClosed,
-    /// An evacuation moves into an area that another one has closed.
+    /// An evacuation moves primaries into a zone or region that another evacuation has closed.
     MoveAvoidsClosed,
-    /// A yes to a whole move allows each tier the highest of its ceilings.
+    /// An approval of a whole evacuation allows every tier the highest loss limit of any tier.
     CeilingOfTier,
-    /// A planned move begins without a canary.
+    /// A planned evacuation or failback begins without first moving one service as a canary.
     CanaryAlone,
-    /// A planned move goes on after one of its switchovers has failed.
+    /// A planned evacuation or failback continues after one of its switchovers has failed.
     FailureStopsMove,
-    /// D16: a running standby follows another instance without comparing their histories.
+    /// Breaks timeline divergence (D16): a running standby follows another instance without
+    /// comparing their histories.
     FollowCompares,
-    /// K7: a certificate in lease mode needs the flush of each witness.
+    /// Breaks witness confirmation (K7): a quorum confirmation in lease mode does not wait for
+    /// every witness to flush.
     EachWitness,
-    /// K7, H7: witnesses bind as long as a renewal that named them can be the last one in the log.
+    /// Breaks witness confirmation (K7) and recovery point deadline (H7): the agent stops requiring
+    /// a witness while a renewal that listed it can still be the last one in the Raft log.
     WitnessesBind,
-    /// K8: under a hold, a lapse alone proves nothing.
+    /// Breaks witness fencing (K8): lease expiry alone counts as a fencing proof despite failsafe
+    /// mode.
     HoldNeedsWitness,
-    /// K8: the leader waits for a ttl after the last flush of a witness.
+    /// Breaks witness fencing (K8): the Raft leader does not wait for a TTL after a witness's last
+    /// flush.
     WitnessAwaited,
-    /// K8, H8: a promise bounds the loss only of a candidate that has all WAL of a witness.
+    /// Breaks witness fencing (K8) and recovery point bound (H8): the primary's promise bounds the
+    /// loss even if the candidate lacks some of a witness's WAL.
     LossOfWitness,
-    /// H7: while commits return, no deadline passes the confirmed instant plus the RPO.
+    /// Breaks recovery point deadline (H7): while commits succeed, the fencer's deadline may exceed
+    /// the confirmed instant plus the RPO.
     DeadlineWithinRpo,
-    /// H7: a block lasts until the other region has caught up.
+    /// Breaks recovery point deadline (H7): writes are unblocked before the other region has caught
+    /// up.
     BlockLasts,
-    /// H9: an automatic failover for which the policy asks needs a yes.
+    /// Breaks automatic failover approval (H9): a failover proceeds without the approval that the
+    /// policy requires.
     PolicyAsks,
-    /// O4: an old shutdown checkpoint counts as the end of the source.
+    /// Breaks clean source shutdown (O4): an old shutdown checkpoint counts as the end of the
+    /// external primary's WAL.
     SourceStayedDown,
-    /// G1: a standby gets the first grant although the former primary does not report.
+    /// Breaks the missing former primary rule (G1): a standby gets the first grant although the
+    /// former primary does not report.
     FormerPrimaryFenced,
-    /// G2: the grant follows the detach at once.
+    /// Breaks post-restore fencing wait (G2): the grant follows immediately after the standbys
+    /// detach.
     WaitsAfterDetach,
-    /// G2: a standby that has not detached does not matter.
+    /// Breaks post-restore fencing wait (G2): a standby that has not detached is ignored.
     EachStandbyDetached,
-    /// G2: the wait also ends a hold without witnesses.
+    /// Breaks post-restore fencing wait (G2): the wait is assumed to end even a failsafe mode that
+    /// needs no witnesses.
     LoneHoldAsks,
-    /// G4: an instance that was removed after a restore counts as never having been primary.
+    /// Breaks the possible later primary rule (G4): an instance that was removed after a restore
+    /// counts as never having been primary.
     LaterPrimaryAsks,
-    /// G1: a copy of the former primary's volume on another disk counts as that primary.
+    /// Breaks the missing former primary rule (G1): a copy of the former primary's volume on
+    /// another disk counts as that primary.
     CopyIsNoFormerPrimary,
-    /// D: the receipts of the sync set prove that nothing is lost, also of commits that skipped it.
+    /// Fence acknowledgements from the synchronous standbys count as proof that nothing is lost,
+    /// even for commits that did not wait for them.
     UnprotectedLossUnknown,
-    /// V4: the loss of an area in a drill grants only a candidate with each commit.
+    /// Breaks lossless drill (V4): a drill that simulates losing a zone or region may promote a
+    /// candidate that lacks commits.
     DrillLosesNothing,
-    /// B3b: a fence that the leader opens admits quarantined data.
+    /// Breaks last copy recovery (B3b): an automatic failover considers quarantined data.
     LastCopyByOperator,
-    /// B3b: the receipt of an instance in doubt counts for OUT and COMPLETE.
+    /// Breaks last copy recovery (B3b): the fence acknowledgement of an instance with untrusted
+    /// data counts toward fencing proof and candidate completeness.
     DoubtedReceipt,
-    /// B3b: an approval request outlasts the disk of its candidate.
+    /// Breaks last copy recovery (B3b): an approval request stays valid after its candidate's disk
+    /// changes.
     ApprovalBindsDisk,
-    /// B3b: admitted data stays out of quarantine after the failover is aborted.
+    /// Breaks last copy recovery (B3b): data that was released from quarantine for a failover stays
+    /// released after the failover is aborted.
     AbortQuarantines,
-    /// B3b: the doubt ends with the grant, before the new set is covered.
+    /// Breaks last copy recovery (B3b): the data is trusted as soon as it is promoted, before it is
+    /// replicated to the new synchronous standbys.
     DoubtUntilCovered,
-    /// D20: a standby that could be in the sync set gets a relay.
+    /// Breaks cascading replication (D20): a standby that could be synchronous streams from another
+    /// standby.
     MemberWithoutRelay,
-    /// D21: a member of the sync set or a witness clones a declared source without a proof.
+    /// Breaks clone freshness (D21): a synchronous standby or a witness clones a declared source
+    /// without proof that the source is current.
     CloneSourceMayLag,
-    /// K8, H8: an instance with a new disk remains a witness.
+    /// Breaks witness fencing (K8) and recovery point bound (H8): an instance with a new disk
+    /// remains a witness.
     NewDiskIsNoWitness,
-    /// K8: after a lapse, any fencer continues the hold.
+    /// Breaks witness fencing (K8): after the lease expires, a different fencer may continue
+    /// failsafe mode.
     HoldOfSameFencer,
-    /// K8, A5: a start on another host proves the end of a hold without witnesses.
+    /// Breaks witness fencing (K8) and unique host identity (A5): an agent start on another host
+    /// counts as proof that failsafe mode without witnesses has ended.
     OwnHostProves,
-    /// K7: a newly declared hold begins before a renewal that names it is in the log.
+    /// Breaks witness confirmation (K7): a newly declared failsafe mode takes effect before a
+    /// renewal that reports it is committed.
     HoldAfterCommit,
-    /// H7: renewals promise a newly declared RPO although the standbys already lack more.
+    /// Breaks recovery point deadline (H7): renewals promise a newly declared RPO although the
+    /// standbys already lag by more.
     RpoNamedWhenKept,
-    /// H7: a block ends with the policy, although the log still has the promise.
+    /// Breaks recovery point deadline (H7): a policy change unblocks writes although the Raft log
+    /// still contains the promised RPO.
     RpoOutlastsPolicy,
-    /// H8: the RPO bounds the loss although the agent has started again since its promise.
+    /// Breaks recovery point bound (H8): the RPO bounds the loss although the agent has restarted
+    /// since it promised the RPO.
     RpoOfThisStart,
-    /// H8: every grant in another region lifts the block.
+    /// Breaks recovery point bound (H8): every promotion in another region suspends the blocking of
+    /// writes for the RPO.
     LiftIsChosen,
-    /// H8: the block stays lifted after a renewal has promised the RPO again.
+    /// Breaks recovery point bound (H8): the blocking of writes stays suspended after a renewal has
+    /// promised the RPO again.
     LiftEnds,
-    /// Q6: reports also keep a session that has named a grant.
+    /// Breaks standby session keepalive (Q6): reports also keep alive a session that has confirmed
+    /// a grant.
     ReportExtendsNoRight,
-    /// Q6: a new leader ignores that reports to the former leader may have kept a session.
+    /// Breaks standby session keepalive (Q6): a new Raft leader ignores that reports to the former
+    /// leader may have kept a session alive.
     NewTermKeepsSessions,
-    /// Q7: a resting primary compares its clock rarely although its lapse can be a proof.
+    /// Breaks idle clock check (Q7): an idle primary compares clocks rarely although its lease
+    /// expiry can count as a fencing proof.
     ClockComparedOften,
-    /// Q8: the leader expires any number of sessions at once.
+    /// Breaks coordinator overload protection (Q8): the Raft leader expires any number of sessions
+    /// at once.
     ExpiriesLimited,
-    /// Q8: the limit also delays an expiry that a failover waits for.
+    /// Breaks coordinator overload protection (Q8): the rate limit also delays an expiry that a
+    /// failover is waiting for.
     ProofsExpireAtOnce,
-    /// C1: renewals do not extend the deadline during a promotion.
+    /// Breaks early holder expiry (C1): renewals do not extend the fencer's deadline during a
+    /// promotion.
     PromotionExtended,
-    /// F2: a renewal arms the fencer before the step of the promotion has done so.
+    /// Breaks monotonic deadline (F2): a renewal sets the fencer's deadline before the promotion
+    /// step has done so.
     PromotionArmsFirst,
-    /// E2: a primary with standbys replaces its fencer, and so loses its lease.
+    /// Breaks agent takeover (E2): a primary with standbys replaces its fencer, and so loses its
+    /// lease.
     PrimaryKeepsFencer,
-    /// O1: a copy streams although the commits of the source would wait for it.
+    /// Breaks external source selection (O1): a standby streams although the external primary's
+    /// commits would wait for it.
     SourceNeverWaits,
-    /// O1: a copy follows a primary on an older timeline than its own.
+    /// Breaks external source selection (O1): a standby follows an external primary on an older
+    /// timeline than its own.
     SourceIsNewest,
-    /// O2: the first grant gives the role to a copy.
+    /// Breaks external takeover approval (O2): the first grant promotes a standby of an external
+    /// primary.
     NoFirstGrantToCopy,
-    /// O2: a declaration can end the following without a takeover.
+    /// Breaks external takeover approval (O2): a new declaration can stop following the external
+    /// primary without a takeover.
     FollowStaysDeclared,
-    /// O2: an approval outlasts a change of the listed hosts.
+    /// Breaks external takeover approval (O2): an approval stays valid after the list of external
+    /// hosts changes.
     ApprovalNamesHosts,
-    /// O2: `apply` grants a takeover without an approval.
+    /// Breaks external takeover approval (O2): `apply` grants a takeover without an approval.
     TakeoverApproved,
-    /// O3: a probe from before the command counts.
+    /// Breaks external primary probe (O3): a probe from before the takeover command counts.
     ProbedSinceCommand,
-    /// O3: a takeover proceeds although an agent has found a writable host.
+    /// Breaks external primary probe (O3): a takeover proceeds although an agent has found a
+    /// writable host.
     NoWritableSource,
-    /// D20: a stream from a relay has the standby's own name.
+    /// Breaks cascading replication (D20): a standby uses its normal replication name when it
+    /// streams from another standby.
     RelayedName,
-    /// D21: a clone of a standby needs no checkpoint that the primary wrote after the clone began.
+    /// Breaks clone freshness (D21): a clone of a standby need not contain a checkpoint that the
+    /// primary wrote after the clone began.
     CloneHasMark,
-    /// R10: a standby links its relation files wherever its copy has stopped.
+    /// Breaks standby file linking (R10): a standby links its relation files regardless of the
+    /// checkpoint at which its copy stopped.
     LinksAtCheckpoint,
-    /// O5: a promoted copy keeps the epochs of the source's own Regent.
+    /// Breaks takeover role creation (O5): the promoted standby keeps the epochs written by the
+    /// Regent cluster that managed the external primary.
     ForeignEpochsRemoved,
-    /// H10: an approval request keeps its candidate when one with more data returns.
+    /// Breaks the superseded approval request rule (H10): a request keeps its candidate when a
+    /// candidate with more data returns.
     BetterCandidateReplaces,
-    /// H10: an open approval request stays when a restart changes the data of its candidate.
+    /// Breaks the superseded approval request rule (H10): a request stays open when a restart
+    /// changes its candidate's data.
     ChangedDataReplaces,
-    /// N2, N6: a primary whose history has changed goes on under its grant.
+    /// Breaks single-use grant (N2) and new replication history (N6): a primary whose history has
+    /// changed continues under its old grant.
     HistoryKept,
-    /// N3: a candidate is promoted with less than the position that its grant has judged.
+    /// Breaks promotion position check (N3): a candidate is promoted with less data than its grant
+    /// was based on.
     PromotesAtLeast,
-    /// N4: a former primary behind a driver is complete, whatever it has restarted with.
+    /// Breaks restarted primary ranking (N4): a driver-managed former primary counts as having
+    /// every commit, whatever data it restarted with.
     HolderCompetes,
-    /// N5: the position of a former primary after its restart is the end of its writes.
+    /// Breaks write extent evidence (N5): a former primary's position after a restart is taken as
+    /// the end of its writes.
     EndByResignation,
-    /// N7: the name of a history alone gives the epoch, even below its fork.
+    /// Breaks data lineage (N7): the name of a replication history alone determines the epoch, even
+    /// for a position before the fork.
     BelowFork,
-    /// N8: a policy that accepts any loss promotes an empty candidate.
+    /// Breaks the empty candidate rule (N8): a policy that accepts any loss promotes a candidate
+    /// without data.
     EmptyAsks,
-    /// N9: a fence kills a candidate that was never told to promote.
+    /// Breaks standby preservation (N9): a fence kills a candidate that was never instructed to
+    /// promote.
     SparesCandidate,
-    /// N9: a candidate that has noted its grant counts as told to promote, although no call was sent.
+    /// Breaks standby preservation (N9): a candidate that has recorded its grant counts as
+    /// instructed to promote, although its driver was never called.
     SparesUntold,
-    /// N9: a candidate is spared although its driver was told to promote it.
+    /// Breaks standby preservation (N9): a fence spares a candidate although its driver was
+    /// instructed to promote it.
     KillsPromotingCandidate,
-    /// H11: a primary that still runs is fenced before the approval request.
+    /// Breaks the stalled primary rule (H11): a primary that still runs is fenced before approval
+    /// is requested.
     RunningPrimaryAsks,
-    /// N12: the loss bound excuses the candidate of a switchover.
+    /// Breaks lossless switchover (N12): the candidate of a switchover may lack data within the
+    /// loss bound.
     SwitchoverHoldsEnd,
-    /// N13: a program starts before a renewal has confirmed its grant.
+    /// Breaks singleton start (N13): a program starts before a renewal has confirmed its grant.
     ProgramConfirmed,
-    /// N15: an unknown position is compared as the number that encodes it.
+    /// Breaks the unknown replication position rule (N15): an unknown position is compared as the
+    /// number that encodes it.
     UnknownByLastSeen,
-    /// N16: the first grant needs no approval when positions are unknown.
+    /// Breaks the incomparable servers rule (N16): the first grant needs no approval when positions
+    /// are unknown.
     UnknownFirstAsks,
-    /// R2: an agent obeys an older order of a cutover. The simulator leaves it out with `--omit`.
+    /// Breaks halt precedence (R2): an agent obeys an outdated cutover instruction. The simulator
+    /// disables this rule with `--omit`.
     OrdersRise,
-    /// S10: the log acknowledges an entry before its fdatasync.
+    /// Breaks log durability (S10): the Raft log acknowledges an entry before its fdatasync.
     LogSynced,
-    /// S11: a leader answers a read without asking a quorum.
+    /// Breaks linearizable read (S11): the Raft leader answers a read without contacting a quorum.
     ReadIndex,
-    /// S12: a watch goes on one event late.
+    /// Breaks ordered watch delivery (S12): a resumed watch skips one event.
     WatchResumes,
-    /// S4: a guard admits every epoch.
+    /// Breaks the stale command rule (S4): the epoch guard accepts every epoch.
     GuardCompares,
-    /// F6: a container's fencer takes its request for a kill as the proof, without the keeper's answer.
+    /// Breaks verified process termination (F6): a container's fencer treats its kill request as
+    /// proof, without waiting for the supervisor's answer.
     SupervisorFindsNone,
-    /// F7: each free lock proves the end of the earlier fencer, also the lock of a snapshot.
+    /// Breaks inherited fencer lock (F7): any free lock counts as proof that the earlier fencer has
+    /// ended, even a lock file from a volume snapshot.
     SameLock,
-    /// F7: a restart of the container turns a doubt about an earlier fencer into a proof.
+    /// Breaks inherited fencer lock (F7): after a container restart, an earlier fencer whose fate
+    /// was unknown counts as ended.
     DoubtPassesOn,
-    /// The forecast ignores the coordinators on a host that stops.
+    /// The failure forecast ignores the coordinators on a host that stops.
     ForecastSeesHosts,
-    /// The forecast counts on a standby that does not stream.
+    /// The failure forecast relies on a standby that does not stream.
     ForecastSeesStreams,
-    /// The forecast ignores the replay that precedes a new stream.
+    /// The failure forecast ignores the WAL replay that precedes a new replication stream.
     ForecastSeesReplay,
-    /// The forecast counts on a standby that is still catching up.
+    /// The failure forecast relies on a standby that is still catching up.
     ForecastSeesLag,
-    /// The forecast ignores a hard RPO.
+    /// The failure forecast ignores a hard RPO.
     ForecastSeesRpo,
-    /// The forecast expects a hold to outlive its witnesses.
+    /// The failure forecast expects failsafe mode to continue after its witnesses are lost.
     ForecastSeesWitnesses,
 }
 
@@ -367,7 +485,7 @@ mod switch;
 #[cfg(any(test, feature = "mutants"))]
 pub use switch::{leave_out_in_this_process, leaves_out, with};
 
-/// Whether the rule is left out: never.
+/// True if the rule is disabled, which is never the case in a production build.
 #[cfg(not(any(test, feature = "mutants")))]
 pub const fn leaves_out(_rule: Mutant) -> bool {
     false

@@ -1,7 +1,8 @@
-//! What a command is answered with: done, or a fact that says why not.
+//! The replies of the replicated state machine to commands: a success, or a rejection with its
+//! cause.
 //!
-//! A rejection is a value, deterministic like everything else `apply` makes, and is kept for the
-//! deduplication of retries. Shells turn [`Rejection::kind`] into their status codes.
+//! A rejection is as deterministic as any other result of `apply`, and is stored so that a retry
+//! gets the same reply. The API layer maps [`Rejection::kind`] to status codes.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -12,10 +13,10 @@ use crate::reason::Reason;
 use crate::reason::fields_as_text;
 use crate::state::cbor_codec;
 
-/// The answer to one command.
+/// The state machine's reply to one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Reply {
-    /// It took effect; nothing more to say.
+    /// The command took effect and has no other result.
     #[n(0)]
     Done {
         #[n(0)]
@@ -37,8 +38,8 @@ pub enum Reply {
         #[n(1)]
         revision: Revision,
     },
-    /// The candidate leads under `epoch` (it may act once a renewal naming it is acknowledged), or
-    /// the partition has its new owner under it.
+    /// The candidate now leads the election under `epoch`, or the partition has a new owner under
+    /// `epoch`. A leader may act only after a renewal that confirms the grant is acknowledged.
     #[n(3)]
     Granted {
         #[n(0)]
@@ -46,7 +47,7 @@ pub enum Reply {
         #[n(1)]
         revision: Revision,
     },
-    /// The candidate waits; `ahead` others come first.
+    /// The candidate is queued behind `ahead` others.
     #[n(4)]
     Queued {
         #[n(0)]
@@ -54,7 +55,7 @@ pub enum Reply {
         #[n(1)]
         revision: Revision,
     },
-    /// A node id was allocated.
+    /// A coordinator id was allocated.
     #[n(5)]
     NodeAllocated {
         #[n(0)]
@@ -62,7 +63,7 @@ pub enum Reply {
         #[n(1)]
         revision: Revision,
     },
-    /// How many of the named sessions or grants really ended.
+    /// The number of listed sessions or grants that actually expired.
     #[n(6)]
     Expired {
         #[n(0)]
@@ -70,17 +71,18 @@ pub enum Reply {
         #[n(1)]
         revision: Revision,
     },
-    /// Nothing was changed.
+    /// The command was rejected and changed nothing.
     #[n(7)]
     Rejected(#[n(0)] Rejection),
-    /// It was so already, since `revision`; nothing was changed, and nothing is wrong.
+    /// The requested state has been in effect since `revision`, so the command succeeded without a
+    /// change.
     #[n(8)]
     Unchanged {
         #[n(0)]
         revision: Revision,
     },
-    /// An agent's start is accepted: the counter to persist, and the lease mark of its session (0:
-    /// it holds nothing).
+    /// An agent's start was accepted. `boot` is the start counter that the agent must persist, and
+    /// `lease_revision` identifies the grant that its session holds (0 for none).
     #[n(9)]
     StartAccepted {
         #[n(0)]
@@ -90,8 +92,8 @@ pub enum Reply {
         #[n(2)]
         revision: Revision,
     },
-    /// An agent's start is not accepted, and its instance is quarantined from this entry on: nothing
-    /// of it may start. It is no rejection, because it was written down.
+    /// An agent's start was not accepted, and its instance is now quarantined and must not start.
+    /// This is not a rejection, because the quarantine changes the state.
     #[n(10)]
     StartQuarantined {
         #[n(0)]
@@ -101,11 +103,11 @@ pub enum Reply {
     },
 }
 
-/// What became of one renewal.
+/// The result of one session renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RenewalOutcome {
-    /// Extended; `grant` is the highest grant the session holds (0: none), for the client to name
-    /// in its next renewal.
+    /// The session was extended. `grant` is the highest grant that it holds (0 for none), which the
+    /// client confirms in its next renewal.
     #[n(0)]
     Extended {
         #[n(0)]
@@ -113,14 +115,14 @@ pub enum RenewalOutcome {
         #[n(1)]
         grant: Revision,
     },
-    /// No such session (ended, expired, or of an earlier incarnation), or it is the lease of a role
-    /// that is being changed: such a one is never extended again (protocol.md D).
+    /// The session has ended, has expired or belongs to an earlier cluster incarnation. Also
+    /// returned for the lease of a primary that is being fenced, which is never extended again.
     #[n(1)]
     SessionGone,
-    /// The session belongs to another start of the client.
+    /// The session belongs to another run of the client process.
     #[n(2)]
     NonceStale,
-    /// Not above the newest number already applied; nothing changed.
+    /// The renewal number is not above the newest one already applied, so nothing changed.
     #[n(3)]
     NumberStale {
         #[n(0)]
@@ -139,7 +141,7 @@ pub enum Rejection {
         #[n(1)]
         name: String,
     },
-    /// `Expect::Absent` met a row.
+    /// The command specified `Expect::Absent`, but the row exists.
     #[n(1)]
     AlreadyExists {
         #[n(0)]
@@ -149,7 +151,7 @@ pub enum Rejection {
         #[n(2)]
         revision: Revision,
     },
-    /// `Expect::Revision` met another revision.
+    /// The command specified `Expect::Revision`, but the row has a different revision.
     #[n(2)]
     Conflict {
         #[n(0)]
@@ -161,7 +163,7 @@ pub enum Rejection {
         #[n(3)]
         found: Revision,
     },
-    /// The command is of an epoch that is over.
+    /// The command refers to an epoch that has ended.
     #[n(3)]
     EpochStale {
         #[n(0)]
@@ -169,13 +171,13 @@ pub enum Rejection {
         #[n(1)]
         got: Epoch,
     },
-    /// The session ended, expired, or never was.
+    /// The session has ended, has expired or never existed.
     #[n(4)]
     SessionGone {
         #[n(0)]
         session: SessionId,
     },
-    /// The session belongs to another start of the client.
+    /// The session belongs to another run of the client process.
     #[n(5)]
     NonceStale {
         #[n(0)]
@@ -197,7 +199,7 @@ pub enum Rejection {
         #[n(1)]
         session: SessionId,
     },
-    /// C6: the cluster could not keep such a short lease through a change of leader.
+    /// The lease is too short to survive a change of Raft leader (lease timing budget, C6).
     #[n(8)]
     TtlTooShort {
         #[n(0)]
@@ -207,7 +209,7 @@ pub enum Rejection {
         #[n(2)]
         terms: Reason,
     },
-    /// A field has a value that cannot be.
+    /// A field has an invalid value.
     #[n(9)]
     Invalid {
         #[n(0)]
@@ -217,7 +219,7 @@ pub enum Rejection {
         #[n(2)]
         fix: Reason,
     },
-    /// A bound of `limits` was reached.
+    /// A limit from the `limits` module was reached.
     #[n(10)]
     Quota {
         #[n(0)]
@@ -241,7 +243,7 @@ pub enum Rejection {
         #[n(0)]
         why: Reason,
     },
-    /// The command needs members that all know it.
+    /// The command requires a higher feature level than the cluster has.
     #[n(13)]
     FeatureLevel {
         #[n(0)]
@@ -249,13 +251,13 @@ pub enum Rejection {
         #[n(1)]
         have: u32,
     },
-    /// The lane already ran a later command.
+    /// A later command has already run in the same idempotency slot.
     #[n(14)]
     SerialStale {
         #[n(0)]
         last: u64,
     },
-    /// A node's disk or boot counter went back in time: it may not vote.
+    /// A coordinator's disk or boot counter was rolled back, so the coordinator must not vote.
     #[n(15)]
     DiskWentBack {
         #[n(0)]
@@ -265,7 +267,7 @@ pub enum Rejection {
         #[n(2)]
         reported: u64,
     },
-    /// Another life of the cluster.
+    /// The command refers to another incarnation of the cluster.
     #[n(16)]
     IncarnationStale {
         #[n(0)]
@@ -273,7 +275,7 @@ pub enum Rejection {
         #[n(1)]
         got: Incarnation,
     },
-    /// The thing is in use.
+    /// The object is still in use.
     #[n(17)]
     InUse {
         #[n(0)]
@@ -283,7 +285,8 @@ pub enum Rejection {
         #[n(2)]
         by: Reason,
     },
-    /// An instance's disk went back in time, or forgot a pledge: it has no role until cloned anew.
+    /// An instance's disk was rolled back or lost a durable promise, so the instance gets no role
+    /// until it is cloned again.
     #[n(18)]
     InstanceQuarantined {
         #[n(0)]
@@ -291,7 +294,7 @@ pub enum Rejection {
         #[n(1)]
         why: Reason,
     },
-    /// A rule of the role change says no.
+    /// The command violates a rule of the failover and switchover protocol.
     #[n(19)]
     RoleRule {
         #[n(0)]
@@ -301,48 +304,51 @@ pub enum Rejection {
     },
 }
 
-/// The rules of protocol.md D that refuse, by name.
+/// The rule of the role change protocol (section D of protocol.md) that rejected a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RoleRule {
-    /// The role change named is not open, or another is.
+    /// The command refers to a fence that is not the service's open fence.
     #[n(0)]
     FenceNotOpen,
-    /// One role change at a time.
+    /// Another role change is in progress, and only one can run at a time.
     #[n(1)]
     FenceOpen,
-    /// S6: the old holder may still acknowledge.
+    /// There is no proof that the old primary is fenced, so it may still acknowledge commits
+    /// (proven promotion rule, S6).
     #[n(2)]
     NotOut,
-    /// S2, S6: the candidate may lack what was acknowledged.
+    /// The candidate may lack acknowledged commits, contrary to the commit durability (S2) and
+    /// proven promotion (S6) rules.
     #[n(3)]
     NotComplete,
-    /// The candidate may not be primary now.
+    /// The candidate is not currently eligible to be primary.
     #[n(4)]
     NotFree,
-    /// S7: the possible loss is above the bound, and no operator approved it.
+    /// The possible data loss exceeds the bound and was not approved (bounded data loss rule, S7).
     #[n(5)]
     LossBound,
-    /// A receipt of another fence, start or instance.
+    /// The fence acknowledgement belongs to another fence, agent start or instance.
     #[n(6)]
     ReceiptVoid,
-    /// The way back is closed: the holder has stopped.
+    /// The role change can no longer be undone, because the old primary has stopped.
     #[n(7)]
     TooLate,
-    /// Not before every declared instance has reported, or not with these reports (G).
+    /// The first primary cannot be chosen yet, because a declared instance has not reported or the
+    /// reports do not allow it.
     #[n(8)]
     NotAdopted,
-    /// An operator paused the service: the cluster begins no role change by itself.
+    /// An operator has paused the service, so the cluster starts no automatic role change.
     #[n(9)]
     Paused,
-    /// The phase does not follow.
+    /// The requested phase cannot follow the operation's current phase.
     #[n(10)]
     WrongPhase,
-    /// The data directory is of another cluster than the service's.
+    /// The data directory belongs to a different database cluster than the service.
     #[n(11)]
     OtherCluster,
 }
 
-// For the details of a status, and for metrics.
+// These names appear in gRPC status details and in metrics.
 worded!(RoleRule {
     FenceNotOpen = "fence_not_open",
     FenceOpen = "fence_open",
@@ -363,15 +369,14 @@ fields_as_text!(RoleRule);
 /// The class of a rejection, for status codes and exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectionKind {
-    /// Compare-and-set lost: read again, try again.
+    /// A compare-and-set failed. The caller should read again and retry.
     Conflict,
-    /// There is no such thing.
     NotFound,
-    /// A rule says no; trying again unchanged is of no use.
+    /// A rule forbids the command, so retrying it unchanged will not help.
     Refused,
     /// The request itself is wrong.
     Invalid,
-    /// A bound was reached.
+    /// A limit was reached.
     Quota,
 }
 
@@ -422,7 +427,6 @@ impl Rejection {
         }
     }
 
-    /// The class of this rejection.
     pub fn kind(&self) -> RejectionKind {
         match self {
             Self::Conflict { .. } | Self::AlreadyExists { .. } => RejectionKind::Conflict,
@@ -446,7 +450,7 @@ impl Rejection {
         }
     }
 
-    /// The rule's name, for the details of a status and for metrics.
+    /// Returns a stable name for the violated rule, for gRPC status details and metrics.
     pub fn rule(&self) -> &'static str {
         match self {
             Self::NotFound { .. } => "not_found",
@@ -474,8 +478,9 @@ impl Rejection {
 }
 
 impl Reply {
-    /// For the node that forwarded the entry. The positional form has no room for codes, so the numbered form
-    /// of a rejection follows it, where an older release does not look.
+    /// Encodes the reply for the coordinator that forwarded the entry. The positional encoding
+    /// cannot carry reason codes, so a rejection is appended again with numbered fields, which
+    /// older releases ignore.
     pub fn to_forwarded(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).expect("a reply has no type postcard refuses");
         if matches!(self, Self::Rejected(_)) {
@@ -484,17 +489,18 @@ impl Reply {
         bytes
     }
 
-    /// Reads what [`Self::to_forwarded`] of any release has written.
+    /// Decodes the output of [`Self::to_forwarded`] from any release.
     ///
     /// # Errors
-    /// The positional form cannot be read.
+    /// Fails if the positional encoding cannot be read.
     pub fn from_forwarded(bytes: &[u8]) -> postcard::Result<Self> {
         let (plain, rest) = postcard::take_from_bytes(bytes)?;
         let coded = (!rest.is_empty()).then(|| cbor_codec::decode(rest).ok()).flatten();
         Ok(coded.map_or(plain, |(coded, _)| coded))
     }
 
-    /// The revision at which the command, or an equal one before it, took effect, if it did.
+    /// Returns the revision at which the command, or an identical earlier one, took effect. Returns
+    /// `None` for a rejection.
     pub fn revision(&self) -> Option<Revision> {
         match self {
             Self::Done { revision }

@@ -1,8 +1,9 @@
-//! What a service may be declared as: the one type behind `regent services apply -f`.
+//! The declaration of a service, as read by `regent services apply -f`.
 //!
-//! Validation happens here and nowhere else, before the command is proposed (so that people get
-//! every problem at once) and again in `apply` (so that no path around it exists): the rules are in
-//! `spec/validate.rs` and `spec/survival.rs`, the words of each choice in `spec/words.rs`.
+//! A declaration is validated before the command is proposed, so that the operator sees every
+//! problem at once, and again in `apply`, so that nothing can bypass validation. The rules are in
+//! `spec/validate.rs` and `spec/survival.rs`, and the strings for each choice are in
+//! `spec/words.rs`.
 
 mod approvals;
 mod choices;
@@ -53,25 +54,23 @@ use crate::timing::TtlRequest;
 /// A service as declared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServiceSpec {
-    /// Its name.
     #[n(0)]
     pub name: ServiceName,
-    /// Free text for people.
+    /// Free text for operators.
     #[n(1)]
     pub description: String,
-    /// What runs it.
     #[n(2)]
     pub engine: EngineKind,
     /// One primary, or one owner per partition.
     #[n(3)]
     pub topology: TopologyKind,
-    /// Its database servers.
+    /// The service's database servers.
     #[n(4)]
     pub instances: Vec<InstanceSpec>,
-    /// Shares of an active-active service; empty for an active-passive one.
+    /// The partitions of an active-active service. Empty for an active-passive one.
     #[n(5)]
     pub partitions: Vec<PartitionName>,
-    /// How it is to be run.
+    /// The replication and failover policy.
     #[n(6)]
     pub policy: Policy,
 }
@@ -94,7 +93,7 @@ pub enum EngineKind {
     Driver,
 }
 
-/// Which instances may write.
+/// Whether a service has a single primary or one writer per partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum TopologyKind {
     /// One primary at a time.
@@ -105,119 +104,122 @@ pub enum TopologyKind {
     ActiveActive,
 }
 
-/// One database server.
+/// The declaration of one database server of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct InstanceSpec {
-    /// Unique in the service.
+    /// The instance's name, unique within the service.
     #[n(0)]
     pub name: InstanceName,
-    /// Where it runs.
     #[n(1)]
     pub locality: Locality,
     /// `host:port` for clients.
     #[n(2)]
     pub address: String,
-    /// Higher is preferred as primary; 0 is never promoted.
+    /// Failover priority. A higher value is preferred as primary, and an instance with 0 is never
+    /// promoted.
     #[n(3)]
     pub priority: u32,
 }
 
-/// How a service is to be run. Defaults are protocol.md's. [`POLICY_KEYS`] has the key of each field, and
-/// [`legacy`] the positional form.
+/// The replication and failover policy of a service, with the defaults from protocol.md.
+/// [`POLICY_KEYS`] lists the configuration key of each field, and [`legacy`] defines the positional
+/// encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "legacy::policy::StoredPolicy", into = "legacy::policy::StoredPolicy")]
 pub struct Policy {
-    /// Lease mode or quorum mode (protocol.md A).
+    /// Asynchronous replication with leases, or synchronous replication with a quorum.
     #[n(0)]
     pub mode: ReplicationMode,
-    /// The primary's lease, in milliseconds; checked against C6.
+    /// The TTL of the primary's lease. It must fit the lease timing budget (C6).
     #[n(1)]
     pub ttl_ms: u64,
-    /// Acknowledgements a commit waits for in quorum mode (k of the sync set).
+    /// Number of standbys that must acknowledge a commit in quorum mode.
     #[n(2)]
     pub sync_standbys: u32,
-    /// Fewest acknowledgements ever accepted (k_min).
+    /// The minimum to which the number of required acknowledgements may be lowered.
     #[n(3)]
     pub min_sync_standbys: u32,
     /// What to do when fewer than `min_sync_standbys` are left.
     #[n(4)]
     pub on_too_few_sync: TooFewSync,
-    /// What the primary does about commits that wait for less than their set.
+    /// What the primary does about commits that do not wait for the required synchronous standbys.
     #[n(5)]
     pub on_lowered_sync: LoweredSync,
-    /// What the agent does when it cannot reach the coordinators (K).
+    /// What the primary's agent does when it cannot reach the coordinators.
     #[n(6)]
     pub on_coordinator_loss: CoordinatorLoss,
-    /// What a failover may lose.
+    /// How much data a failover may lose.
     #[n(7)]
     pub loss_bound: LossBound,
-    /// How far an automatic failover may go.
+    /// How far from the old primary an automatic failover may go.
     #[n(8)]
     pub max_failover_scope: FailoverScope,
-    /// What the loss of must be survivable.
+    /// The failure domain whose loss the service must survive.
     #[n(9)]
     pub survive: SurvivalTarget,
     /// Time for an orderly restart before a failover begins, in milliseconds.
     #[n(10)]
     pub restart_grace_ms: u64,
-    /// Least time between two automatic failovers, in milliseconds.
+    /// Minimum time between two automatic failovers, in milliseconds.
     #[n(11)]
     pub failover_cooldown_ms: u64,
-    /// How far operations wait for routers.
+    /// For how many routers, and how long, a role change waits.
     #[n(12)]
     pub await_routers: AwaitRouters,
-    /// Where copies are, and whose acknowledgement counts.
+    /// Where instances may run, and which standbys may acknowledge commits.
     #[n(13)]
     pub placement: Placement,
-    /// Which people answer questions, and how many of them.
+    /// Who may approve requests, and how many approvers are required.
     #[n(14)]
     pub approvals: ApprovalPolicy,
-    /// The shares of the reads.
+    /// How reads are distributed among the instances.
     #[n(15)]
     pub read_weights: ReadWeights,
-    /// Words by which windows select the service.
+    /// Labels by which maintenance and freeze windows select the service.
     #[n(16)]
     pub tags: Vec<String>,
-    /// How long trouble may last before a failover.
+    /// How long a fault may last before a failover.
     #[n(17)]
     pub detection: DetectionTimeouts,
-    /// The service's own check of each instance.
+    /// A custom health check that runs on each instance.
     #[n(18)]
     pub check: Option<Box<HealthCheckQuery>>,
-    /// When the cluster verifies the service by itself.
+    /// The schedule for automatic data verification, if any.
     #[n(19)]
     pub verify: Option<VerifyPolicy>,
-    /// The automatic failovers that wait for approval; `None`: never.
+    /// Which automatic failovers wait for approval. `None` means that none do.
     #[n(20)]
     pub ask_before_failover: Option<FailoverApproval>,
-    /// The outside primary that the service follows until its takeover.
+    /// The external primary from which the service replicates until Regent takes over.
     #[n(21)]
     pub follow: Option<Box<FollowPolicy>>,
-    /// The standbys of another region stream from one of them; `None`: they do not.
+    /// True if the standbys in a remote region stream from one of them (cascading replication).
+    /// `None` means false.
     #[n(22)]
     pub relays: Option<bool>,
 }
 
-/// How long an operation waits for the routers that follow the service's routes. Before a planned
-/// fence begins, they take the old primary out. Before the operation is called done, they send to
-/// the new primary. No safety rests on this wait.
+/// How a role change waits for the routers that watch the service's routes. Before a switchover
+/// fences the old primary, it waits for them to remove that primary. Before it finishes, it waits
+/// for them to use the new one. Safety does not depend on these waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AwaitRouters {
-    /// The share of them that must have said so, in percent; 0: it waits for none.
+    /// The percentage of routers that must confirm the change. 0 disables the wait.
     #[n(0)]
     pub percent: u32,
-    /// Longest wait, in milliseconds: what a router knows is taken for expired then.
+    /// The longest wait, in milliseconds. After that, a router's old routes are assumed to have
+    /// expired.
     #[n(1)]
     pub within_ms: u64,
 }
 
 impl AwaitRouters {
-    /// It waits for none.
+    /// Does not wait for any router.
     pub const NONE: Self = Self { percent: 0, within_ms: 1_000 };
 }
 
 impl Policy {
-    /// protocol.md's defaults for a mode (sections F and H).
+    /// Returns the default policy for `mode`, as given in sections F and H of protocol.md.
     pub fn default_for(mode: ReplicationMode) -> Self {
         let ttl_ms = 3_000;
         let common = Self {
@@ -263,20 +265,21 @@ impl Policy {
 }
 
 impl LossBound {
-    /// No bound on the estimated bytes. Not `u64::MAX`: TOML's integers end here.
+    /// Means that the loss in bytes is unlimited. It is `i64::MAX` because TOML has no larger
+    /// integers.
     pub const ANY_BYTES: u64 = i64::MAX as u64;
 
-    /// What a failover by lapse may lose at most under a lease of `ttl_ms`: ttl + 2 renew
-    /// intervals, in milliseconds (protocol.md H).
+    /// Returns the most that a failover after lease expiry can lose, in milliseconds: the TTL plus
+    /// two renewal intervals.
     pub fn default_max_ms(ttl_ms: u64) -> u64 {
         ttl_ms.saturating_add(2 * TtlRequest::default_interval_ms(ttl_ms))
     }
 }
 
-/// Which protocol keeps one primary.
+/// The protocol that ensures that a service has only one primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ReplicationMode {
-    /// Asynchronous replication; failover waits for a proof.
+    /// Asynchronous replication. A failover waits for proof that the old primary has stopped.
     #[n(0)]
     Lease,
     /// Synchronous replication; safe without clocks.
@@ -284,63 +287,64 @@ pub enum ReplicationMode {
     Quorum,
 }
 
-/// Too few synchronous standbys.
+/// What a primary does when too few synchronous standbys are available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum TooFewSync {
     /// Writes wait.
     #[n(0)]
     Block,
-    /// Writes go on unprotected, shown as such.
+    /// Writes continue without synchronous replication, and are reported as unprotected.
     #[n(1)]
     Degrade,
 }
 
-/// What to do when `synchronous_commit` was lowered, or the names were changed (D).
+/// What to do when someone lowers `synchronous_commit` or changes `synchronous_standby_names`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum LoweredSync {
-    /// It is said that nothing is promised of such commits.
+    /// Report that such commits have no durability guarantee.
     #[n(0)]
     Report,
-    /// Such sessions are ended, and such roles and databases refused.
+    /// Terminate such sessions, and refuse roles and databases that have such a setting.
     #[n(1)]
     Strict,
 }
 
-/// Loss of the coordinators.
+/// What a primary does when the coordinators are unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum CoordinatorLoss {
     /// Stop when the lease ends.
     #[n(0)]
     Stop,
-    /// Go on as protocol.md K allows.
+    /// Continue in failsafe mode, as long as the standbys acknowledge commits (section K of
+    /// protocol.md).
     #[n(1)]
     Hold,
 }
 
-/// What promoting a candidate may lose.
+/// The most data that a failover may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LossBound {
-    /// Bytes of WAL (an estimate).
+    /// The limit on the estimated loss, in bytes of WAL.
     #[n(0)]
     pub max_bytes: u64,
-    /// Milliseconds (a guarantee).
+    /// The limit on the guaranteed loss, in milliseconds of commits.
     #[n(1)]
     pub max_ms: u64,
-    /// When it would be more.
+    /// What to do if the loss could exceed these limits.
     #[n(2)]
     pub on_violation: OnViolation,
 }
 
-/// Above the bound.
+/// What a failover does when its data loss could exceed the loss bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OnViolation {
-    /// Never.
+    /// Do not promote the candidate.
     #[n(0)]
     Refuse,
-    /// Open an approval.
+    /// Request approval.
     #[n(1)]
     Ask,
-    /// Go on, and say so.
+    /// Promote the candidate and report the loss.
     #[n(2)]
     Accept,
 }
@@ -350,10 +354,10 @@ pub enum OnViolation {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum FailoverScope {
-    /// Inside its zone.
+    /// Within the old primary's zone.
     #[n(0)]
     Zone,
-    /// Inside its region.
+    /// Within the old primary's region.
     #[n(1)]
     Region,
     /// Anywhere.
@@ -361,7 +365,7 @@ pub enum FailoverScope {
     Any,
 }
 
-/// What the service must survive the loss of.
+/// The failure domain whose loss a service must survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SurvivalTarget {
     /// One instance.
@@ -375,7 +379,7 @@ pub enum SurvivalTarget {
     Region,
 }
 
-/// Something wrong with a declaration: which field, what, and what would be right.
+/// A validation error in a service declaration: the field, the problem and the fix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{field}: {problem}; {fix}")]
 pub struct SpecError {

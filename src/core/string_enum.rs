@@ -1,14 +1,15 @@
-//! Enums whose values have one word each, in answers and in the audit chain.
+//! A macro for enums whose variants each have a stable string, which appears in API responses and
+//! in the audit chain.
 
-/// `worded!(Side { A = "a", B = "b" })` makes `Side::ALL`, `Side::as_str` and `Display` of one list. The
-/// compiler checks that the list is complete.
+/// `worded!(Side { A = "a", B = "b" })` generates `Side::ALL`, `Side::as_str` and `Display` from
+/// one list. The compiler checks that the list is complete.
 macro_rules! worded {
     ($name:ident { $($value:ident = $word:literal),+ $(,)? }) => {
         impl $name {
-            /// Each value, in the order in which documents and metrics list them.
+            /// All variants, in the order in which the documentation and metrics list them.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$value),+];
 
-            /// The word of this value. Programs compare it, so it never changes.
+            /// Returns the variant's string. Programs compare it, so it never changes.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$value => $word),+

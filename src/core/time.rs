@@ -1,8 +1,8 @@
-//! Readings of clocks, as values. The core never reads a clock; shells hand in what they read.
+//! Clock readings as plain values. The core never reads a clock, so its callers pass readings in.
 //!
-//! A [`Reading`] holds two clocks of one machine, and elapsed time is the longer of the two
-//! differences: CLOCK_BOOTTIME counts a suspend, CLOCK_MONOTONIC_RAW is not slewed (protocol.md
-//! C). Wall time ([`WallMs`]) serves humans only and decides nothing.
+//! A [`ClockReading`] contains two clocks of one machine, and elapsed time is the larger of their
+//! two differences, because CLOCK_BOOTTIME includes time spent suspended and CLOCK_MONOTONIC_RAW is
+//! not slewed by NTP. No safety rule depends on wall-clock time ([`WallMs`]).
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -45,14 +45,14 @@ impl fmt::Display for Micros {
 /// Readings of different machines, or of different boots, must never be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClockReading {
-    /// CLOCK_BOOTTIME: goes on in a suspend, is slewed by NTP.
+    /// CLOCK_BOOTTIME, which keeps running during a suspend and is slewed by NTP.
     pub boottime_us: u64,
     /// CLOCK_MONOTONIC_RAW: stops in a suspend, is never slewed.
     pub raw_us: u64,
 }
 
 impl ClockReading {
-    /// A reading on which both clocks show the same; for simulators and tests.
+    /// Returns a reading on which both clocks show `us`, for simulators and tests.
     pub const fn at_us(us: u64) -> Self {
         Self { boottime_us: us, raw_us: us }
     }
@@ -66,13 +66,14 @@ impl ClockReading {
         Micros(boot.max(raw))
     }
 
-    /// Whether both clocks are before `deadline`: one that has reached it is enough to end a right.
+    /// True if both clocks are before `deadline`. A lease ends as soon as either clock reaches its
+    /// deadline.
     #[must_use]
     pub const fn is_before(self, deadline: Self) -> bool {
         self.boottime_us < deadline.boottime_us && self.raw_us < deadline.raw_us
     }
 
-    /// The later of two deadlines. Each clock is taken by itself, so that both were promised.
+    /// Returns the later of two deadlines, compared by CLOCK_BOOTTIME.
     #[must_use]
     pub fn later(self, other: Self) -> Self {
         if self.boottime_us >= other.boottime_us { self } else { other }
@@ -106,8 +107,8 @@ impl ClockReading {
     }
 }
 
-/// Milliseconds since 1970 on the proposer's wall clock. For people reading an audit record; no
-/// rule may compare it.
+/// Milliseconds since 1970 on the wall clock of the proposing coordinator, as shown in audit
+/// records. No safety rule may depend on it.
 #[derive(
     Clone,
     Copy,

@@ -1,9 +1,12 @@
-//! C6: the shortest ttl that a lease survives a change of leader with, given the Raft profile.
+//! The lease timing budget (C6): the shortest TTL with which a lease survives a change of Raft
+//! leader.
 //!
 //! `2·renew_interval + commit_tick + T_elect + T_reconnect + fence_budget + rho·ttl <= ttl`
-//! (protocol.md C6). All nodes judge by the same replicated [`Timing`], so a node with other flags
-//! cannot let a shorter one in; and a node whose own profile is slower than the replicated one does
-//! not run ([`Timing::slower_than`]), since what was let in would not survive it.
+//!
+//! Here rho is the bound on clock drift. All coordinators check against the same replicated
+//! [`Timing`], so one with different flags cannot accept a shorter TTL. A coordinator whose own
+//! timing is slower than the replicated one refuses to run ([`Timing::slower_than`]), because
+//! accepted leases might not survive it.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -12,10 +15,11 @@ use crate::limits::{MAX_CLOCK_DRIFT_PPM, MAX_PROFILE_MS, MAX_TTL_MS};
 use crate::reason;
 use crate::reason::Reason;
 
-/// What the cluster promises about its own speed; part of the replicated state.
+/// The Raft timing profile that the cluster guarantees to lease holders. It is part of the
+/// replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Timing {
-    /// Heartbeat of the Raft leader.
+    /// The Raft leader's heartbeat interval.
     #[n(0)]
     pub heartbeat_ms: u64,
     /// Shortest random election timeout.
@@ -27,16 +31,16 @@ pub struct Timing {
     /// Renewals are committed together once per tick.
     #[n(3)]
     pub commit_tick_ms: u64,
-    /// One round trip and flush among a majority.
+    /// Time for one round trip and disk flush on a majority of the coordinators.
     #[n(4)]
     pub round_ms: u64,
-    /// Dialing another node and its TLS handshake.
+    /// Time to connect to another coordinator, including the TLS handshake.
     #[n(5)]
     pub dial_ms: u64,
 }
 
 impl Timing {
-    /// Zones of one region (the default): round trips up to 2 ms.
+    /// The default profile, for zones of one region with round trips of up to 2 ms.
     pub const LAN: Self = Self {
         heartbeat_ms: 50,
         election_min_ms: 150,
@@ -45,7 +49,7 @@ impl Timing {
         round_ms: 20,
         dial_ms: 50,
     };
-    /// One building, no stalls: fastest failover of the coordinators themselves.
+    /// The profile with the fastest Raft leader election, for one building without stalls.
     pub const FAST: Self = Self {
         heartbeat_ms: 20,
         election_min_ms: 60,
@@ -54,7 +58,7 @@ impl Timing {
         round_ms: 10,
         dial_ms: 30,
     };
-    /// Regions: round trips up to 80 ms on the majority path.
+    /// The profile for several regions, with round trips of up to 80 ms to a majority.
     pub const WAN: Self = Self {
         heartbeat_ms: 150,
         election_min_ms: 500,
@@ -64,10 +68,10 @@ impl Timing {
         dial_ms: 300,
     };
 
-    /// Checks the profile in itself.
+    /// Checks that the profile's values are consistent with each other.
     ///
     /// # Errors
-    /// Names the field, what is wrong with it and what would be right.
+    /// Returns the field, the problem and the fix.
     pub fn check(&self) -> Result<(), TimingError> {
         let err = |field, problem, fix| Err(TimingError { field, problem, fix });
         for (field, ms) in [
@@ -129,9 +133,9 @@ impl Timing {
         Ok(())
     }
 
-    /// C6 holds in a cluster that promised `promised` only if no node is slower than that. `None`:
-    /// a node with this profile is not; else the first figure that is too slow. Each term of the
-    /// sum by itself, because the slow terms of several nodes add up.
+    /// Returns the first setting in which this profile is slower than `promised`, or `None` if
+    /// there is none. The lease timing budget (C6) holds only if no coordinator is slower. Each
+    /// term is compared separately, because slow terms on different coordinators add up.
     pub fn slower_than(&self, promised: &Self) -> Option<TimingTooSlow> {
         let elect = match self.max_leaderless_ms() > promised.max_leaderless_ms() {
             false => ("election_max_ms", 0, 0),
@@ -157,13 +161,13 @@ impl Timing {
         self.election_max_ms.saturating_mul(3).saturating_add(self.round_ms)
     }
 
-    /// The left side of C6 and what it is made of.
+    /// Returns the time that the requested TTL must cover under the lease timing budget (C6).
     pub fn lease_budget(&self, ask: &TtlRequest) -> LeaseBudget {
         let silent_ms = (ask.ttl_ms / 8).min(300);
         let reconnect_ms = silent_ms.saturating_add(self.dial_ms);
         let clock_drift_ms = (ask.ttl_ms.saturating_mul(MAX_CLOCK_DRIFT_PPM)).div_ceil(1_000_000);
-        // Saturating: an ask comes from outside, and a sum that wraps in one build and panics in
-        // another would make replicas differ.
+        // Use saturating arithmetic, because the values come from a client. A sum that wraps in one
+        // build and panics in another would make replicas diverge.
         let total_ms = [
             self.commit_tick_ms,
             self.max_leaderless_ms(),
@@ -176,28 +180,29 @@ impl Timing {
         LeaseBudget { total_ms, reconnect_ms, clock_drift_ms }
     }
 
-    /// Whether C6 allows this ttl.
+    /// True if the requested TTL fits the lease timing budget (C6).
     pub fn allows(&self, ask: &TtlRequest) -> bool {
         ask.ttl_ms <= MAX_TTL_MS
             && ask.renew_interval_ms > 0
             && self.lease_budget(ask).total_ms <= ask.ttl_ms
     }
 
-    /// The smallest ttl that C6 allows with the default renew interval, `min(500 ms, ttl/10)`;
-    /// [`MAX_TTL_MS`] if there is none.
+    /// Returns the smallest TTL that fits the lease timing budget (C6) with the default renewal
+    /// interval, `min(500 ms, ttl/10)`, or [`MAX_TTL_MS`] if none fits.
     pub fn min_ttl_ms(&self, fence_budget_ms: u64) -> u64 {
         Self::search_min_ttl(|ttl_ms| {
             self.allows(&TtlRequest::with_default_interval(ttl_ms, fence_budget_ms))
         })
     }
 
-    /// The smallest ttl that C6 allows with the interval and the budget of `ask`;
-    /// [`MAX_TTL_MS`] if there is none.
+    /// Returns the smallest TTL that fits the lease timing budget (C6) with the renewal interval
+    /// and fencing time of `ask`, or [`MAX_TTL_MS`] if none fits.
     pub fn min_ttl_for_request(&self, ask: &TtlRequest) -> u64 {
         Self::search_min_ttl(|ttl_ms| self.allows(&TtlRequest { ttl_ms, ..*ask }))
     }
 
-    /// The terms of C6 for people, in milliseconds: what a ttl must cover.
+    /// Lists the terms of the lease timing budget (C6) in milliseconds, to explain to a user what a
+    /// TTL must cover.
     pub fn explain_budget(&self, ask: &TtlRequest) -> Reason {
         let need = self.lease_budget(ask);
         reason!(
@@ -212,7 +217,8 @@ impl Timing {
         )
     }
 
-    /// `ok` is monotone in ttl: its right side grows by 1, its left side by at most 0.34.
+    /// Finds the smallest TTL that satisfies `ok` by binary search. `ok` is monotonic, because each
+    /// added millisecond of TTL increases the required time by at most 0.34 ms.
     fn search_min_ttl(ok: impl Fn(u64) -> bool) -> u64 {
         let (mut low, mut high) = (1, MAX_TTL_MS);
         while low < high {
@@ -223,7 +229,7 @@ impl Timing {
     }
 }
 
-/// What a session asks for.
+/// The lease timing that a client requests for its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TtlRequest {
     /// How long a lease may go without a renewal.
@@ -240,40 +246,40 @@ impl TtlRequest {
         (ttl_ms / 10).clamp(1, 500)
     }
 
-    /// An ask with that interval.
+    /// Creates a request with the default renewal interval.
     pub fn with_default_interval(ttl_ms: u64, fence_budget_ms: u64) -> Self {
         Self { ttl_ms, renew_interval_ms: Self::default_interval_ms(ttl_ms), fence_budget_ms }
     }
 }
 
-/// What C6 adds up to.
+/// The time that a TTL must cover under the lease timing budget (C6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseBudget {
-    /// The sum; must not be above the ttl.
+    /// The sum of all terms, which must not exceed the TTL.
     pub total_ms: u64,
-    /// T_reconnect.
+    /// Time for a client to notice a silent coordinator and connect to another.
     pub reconnect_ms: u64,
-    /// rho·ttl.
+    /// The allowance for clock drift over one TTL.
     pub clock_drift_ms: u64,
 }
 
-/// A node's profile is slower than the cluster promised its leases (C6).
+/// Error for a coordinator whose timing profile is slower than the one that the lease timing budget
+/// (C6) assumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {own_ms} ms here, but the cluster promised its leases {promised_ms} ms")]
 pub struct TimingTooSlow {
-    /// Which figure.
+    /// The name of the setting that is too slow.
     pub field: &'static str,
-    /// The node's.
+    /// This coordinator's value.
     pub own_ms: u64,
-    /// The cluster's.
+    /// The value in the cluster's replicated profile.
     pub promised_ms: u64,
 }
 
-/// A profile that contradicts itself.
+/// Error for a timing profile whose values are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}; {fix}")]
 pub struct TimingError {
-    /// Which field.
     pub field: &'static str,
     /// What is wrong.
     pub problem: Reason,

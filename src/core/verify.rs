@@ -1,30 +1,32 @@
-//! A verification compares the data of a primary with that of its standbys, or the two sites of a pair. This
-//! file has what the nodes order and what the primary's agent reports.
+//! The instructions and reports of a verification, which compares the data of a primary with that
+//! of its standbys, or the data of the two halves (sites) of an active-active pair.
 //!
-//! Nothing here may hold the key or a value of a row, because findings go into the log. No role change waits
-//! for a verification, and no safety rule rests on one.
+//! These types must never contain a row's key or values, because findings are stored in the Raft
+//! log. No role change waits for a verification, and no safety rule depends on one.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Revision, ServiceName};
 
-/// The most differences that a report lists, and the most omissions. Both lists fit into an agent's message.
+/// Maximum number of differences that a report lists, and likewise of omissions. Both lists then
+/// fit into an agent's message.
 pub const MAX_LISTED: usize = 32;
-/// The longest name or sentence in such a list.
+/// Maximum length of a name or sentence in a listed difference or omission.
 pub const MAX_FINDING_TEXT_BYTES: usize = 256;
-/// The most keys that a report names of one difference.
+/// Maximum number of keys reported for one difference.
 pub const MAX_KEYS: usize = 10;
-/// The beginning of the cause of an omission of busy rows. Nodes recognise it, so it must stay.
+/// The prefix of an omission's reason when rows kept changing during the comparison. Coordinators
+/// match this text, so it must not change.
 pub const BUSY_ROWS_PREFIX: &str = "clients wrote rows during each attempt to compare them";
 
-/// How a verification reads.
+/// How thoroughly and how fast a verification reads the data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct VerifyEffort {
-    /// It also checks tables and indexes with `amcheck`.
+    /// True if tables and indexes are also checked with `amcheck`.
     #[n(0)]
     pub is_deep: bool,
-    /// The most mebibytes a second that it reads from each server; 0: no limit.
+    /// Maximum read rate per server in MiB/s, or 0 for no limit.
     #[n(1)]
     pub max_mib_s: u32,
 }
@@ -74,30 +76,29 @@ worded!(DatabaseAspect {
 /// One object that is not the same on two servers, or is damaged on one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Difference {
-    /// The instance or the site that differs from the primary, or has the damage.
+    /// The instance, or half of an active-active pair, that differs from the primary or is damaged.
     #[n(0)]
     pub at: String,
-    /// The part of the database.
     #[n(1)]
     pub aspect: DatabaseAspect,
-    /// The object, with its database.
+    /// The name of the object, including its database.
     #[n(2)]
     pub object: String,
-    /// How it differs.
+    /// How the object differs.
     #[n(3)]
     pub detail: String,
 }
 
-/// A part that was not compared.
+/// A part of the data that a verification could not compare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Omission {
-    /// The instance or the site.
+    /// The instance, or half of an active-active pair, on which the data was skipped.
     #[n(0)]
     pub at: String,
-    /// The object or the database; empty: the whole server.
+    /// The skipped object or database. Empty if the whole server was skipped.
     #[n(1)]
     pub object: String,
-    /// The cause, and the way out where there is one.
+    /// Why the data was skipped, and the fix if there is one.
     #[n(2)]
     pub why: String,
 }
@@ -105,25 +106,26 @@ pub struct Omission {
 /// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct VerifyFindings {
-    /// The tables that were compared.
+    /// Number of tables that were compared.
     #[n(0)]
     pub table_count: u64,
-    /// The primary's rows in these tables.
+    /// Number of rows that the primary has in the compared tables.
     #[n(1)]
     pub row_count: u64,
-    /// The first differences, in the order of their aspects.
+    /// The first differences, sorted by aspect.
     #[n(2)]
     pub differences: Vec<Difference>,
-    /// All differences, also those beyond the list.
+    /// Total number of differences, including those not listed.
     #[n(3)]
     pub difference_count: u64,
-    /// The first omissions.
+    /// The first of the parts that could not be compared.
     #[n(4)]
     pub omissions: Vec<Omission>,
-    /// All omissions, also those beyond the list.
+    /// Total number of omissions, including those not listed.
     #[n(5)]
     pub omission_count: u64,
-    /// The rows that clients changed during each attempt to compare them. Their tables are omissions.
+    /// Number of rows that clients changed during every attempt to compare them. Their tables are
+    /// reported as omissions.
     #[n(6)]
     pub busy_row_count: u64,
     /// The delayed standbys. They are behind on purpose, so they are neither compared nor omissions.
@@ -132,7 +134,7 @@ pub struct VerifyFindings {
 }
 
 impl VerifyFindings {
-    /// Whether this verification has looked at the place of an earlier difference.
+    /// True if this verification examined the object in which an earlier one found a difference.
     pub fn covers(&self, earlier: &Difference, effort: VerifyEffort) -> bool {
         let hides = |it: &Omission| it.at == earlier.at && earlier.object.starts_with(&it.object);
         (effort.is_deep || earlier.aspect != DatabaseAspect::Damage)
@@ -141,8 +143,8 @@ impl VerifyFindings {
             && !self.delayed.contains(&earlier.at)
     }
 
-    /// Whether this verification has found the place of an earlier difference equal. `source` names the
-    /// server with which it compared the others.
+    /// True if this verification examined the object of an earlier difference thoroughly enough to
+    /// rule the difference out. `source` is the server with which it compared the others.
     pub fn rules_out(&self, earlier: &Difference, effort: VerifyEffort, source: &str) -> bool {
         // A copy that has become the source may still differ from each server that is left out.
         let is_source = earlier.at == source && earlier.aspect != DatabaseAspect::Damage;
@@ -152,8 +154,9 @@ impl VerifyFindings {
             && !self.omissions.iter().any(hides)
     }
 
-    /// An agent of 0.2.0 counts busy rows, and names no table. They become an omission beyond the list, which
-    /// keeps each known difference.
+    /// Adds an unlisted omission for rows that kept changing, if no omission accounts for them.
+    /// Agents of version 0.2.0 count such rows without naming their tables. The unlisted omission
+    /// prevents known differences from being cleared.
     #[must_use]
     pub fn with_busy_rows_omitted(mut self) -> Self {
         let are_left_out = self.omission_count > self.omissions.len() as u64
@@ -165,42 +168,40 @@ impl VerifyFindings {
     }
 }
 
-/// What the primary's agent is told.
+/// The instruction to the primary's agent to run a verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifyOrder {
     /// The revision that began the verification.
     pub id: Revision,
-    /// The agent's own service, or the pair of which that service is the first site.
+    /// The agent's own service, or the active-active pair of which that service is the first half.
     pub subject: ServiceName,
-    /// How it reads.
     pub effort: VerifyEffort,
-    /// The parameters that the declaration gives to single instances. They may differ.
+    /// The PostgreSQL parameters that the declaration sets per instance, and that may therefore
+    /// differ.
     pub per_instance_parameters: Vec<String>,
-    /// The second site of the pair; empty: the subject is a service.
+    /// The second half of the active-active pair. Empty if the subject is a single service.
     pub other_site: String,
 }
 
-/// How far a verification is.
+/// The progress or result of a verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum VerifyProgress {
-    /// It goes on.
+    /// The verification is still running. The text describes its progress.
     #[n(0)]
     Progress(#[n(0)] String),
-    /// It is done.
     #[n(1)]
     Done(#[n(0)] VerifyFindings),
-    /// It cannot go on, for this reason.
+    /// The verification has failed for this reason.
     #[n(2)]
     Failed(#[n(0)] String),
 }
 
-/// What the primary's agent reports.
+/// A report on a verification from the primary's agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// The verification.
+    /// The revision that began the verification.
     pub id: Revision,
-    /// As in its order.
+    /// The service or active-active pair that is being verified.
     pub subject: ServiceName,
-    /// How far it is.
     pub progress: VerifyProgress,
 }

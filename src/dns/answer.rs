@@ -1,4 +1,5 @@
-//! One message in, one message out: a pure function of the bytes, the zone and what the source says.
+//! Builds the response to one DNS query. The response is a pure function of the query bytes, the
+//! zone and the current routes.
 
 use hickory_proto::op::{
     Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
@@ -11,52 +12,53 @@ use crate::records::{address_records, endpoints, instance_records, srv_records};
 use crate::zone::{QueriedName, QueriedRole, ServiceQuery, Zone, dns_label};
 use crate::{RouteSource, ServiceLookup};
 
-/// Longest answer over UDP. It passes every usual network path in one piece. It also limits what a
-/// question with a false source address can send to a victim. The rest is available over TCP.
+/// Maximum size of a UDP response, in bytes. This size avoids fragmentation on common networks, and
+/// limits amplification attacks with a spoofed source address. Larger responses are available over
+/// TCP.
 pub const MAX_UDP_ANSWER: u16 = 1232;
-/// Every client accepts UDP answers of this size, even if its question names none (RFC 1035).
+/// UDP response size in bytes that every client accepts, even if its query advertises no size (RFC
+/// 1035).
 const MIN_UDP_ANSWER: u16 = 512;
 /// The length field over TCP has 16 bits.
 const MAX_TCP_ANSWER: u16 = u16::MAX;
-/// Record types from here to [`LAST_META`] exist only in questions: transfers and ANY, for example.
-/// The responder refuses them.
+/// First of the record types, up to [`LAST_META`], that occur only in queries, such as zone
+/// transfers and ANY. The server refuses these types.
 const FIRST_META: u16 = 128;
 const LAST_META: u16 = 255;
 
-// Times for secondary servers. No server uses them, because transfers are refused.
+// SOA timers for secondary name servers. They have no effect, because zone transfers are refused.
 const REFRESH_S: i32 = 60;
 const RETRY_S: i32 = 10;
 const EXPIRE_S: i32 = 3_600;
 
-/// How a message came.
+/// The transport protocol on which a DNS query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DnsTransport {
-    /// In a datagram.
     Udp,
-    /// On a connection.
     Tcp,
 }
 
-/// What became of a message.
+/// How the server handled a DNS query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueryOutcome {
-    /// There were records.
+    /// The response contains at least one record.
     Answered,
-    /// The name exists, but not these records. For example, no instance takes writes.
+    /// The name exists but has no records of the requested type, for example because the service
+    /// has no primary.
     NoData,
     /// There is no such name.
     NoName,
-    /// This node can say nothing; another one may (SERVFAIL).
+    /// This coordinator has no current routing data, but another coordinator may have (SERVFAIL).
     NotHere,
-    /// Another zone or class, a transfer, or ANY.
+    /// The query was for another zone or class, for a zone transfer, or for type ANY.
     Refused,
-    /// No question, several, or bytes that are no message.
+    /// The message cannot be parsed, or does not contain exactly one question.
     Malformed,
-    /// An operation other than QUERY.
+    /// The message has an opcode other than QUERY.
     NotImplemented,
-    /// A version of EDNS that does not exist yet.
+    /// The query uses an EDNS version above 0.
     BadVersion,
-    /// Not even a header, or itself an answer: nothing is said.
+    /// No response is sent, because the message has no valid header or is itself a response.
     Dropped,
 }
 
@@ -74,14 +76,16 @@ impl QueryOutcome {
     }
 }
 
-/// The answer to a message, where it gets one, and what became of it.
+/// Handles one DNS message. Returns the encoded response (`None` if the message is dropped) and the
+/// outcome.
 pub fn answer<S: RouteSource>(
     zone: &Zone,
     source: &S,
     message: &[u8],
     over: DnsTransport,
 ) -> (Option<Vec<u8>>, QueryOutcome) {
-    // The header comes first: the rest of a message with another operation need not be understood.
+    // Parse only the header first, so that an unsupported opcode can be rejected without decoding
+    // the body.
     let Ok(header) = Header::read(&mut BinDecoder::new(message)) else {
         return (None, QueryOutcome::Dropped);
     };
@@ -92,8 +96,8 @@ pub fn answer<S: RouteSource>(
     if header.op_code != OpCode::Query {
         return encode_reply(reply, QueryOutcome::NotImplemented, MIN_UDP_ANSWER);
     }
-    // Checked before decoding, too: the decoder reserves memory for as many questions as are
-    // promised.
+    // Check the count before decoding, because the decoder allocates memory for as many questions
+    // as the header claims.
     if header.counts.queries != 1 {
         return encode_reply(reply, QueryOutcome::Malformed, MIN_UDP_ANSWER);
     }
@@ -128,8 +132,9 @@ fn reply_to(header: &Header) -> Message {
     reply
 }
 
-/// The bytes of `reply`. If they are too long, the additional records go first, because they only
-/// save another question. If they are still too long, the client asks again over TCP.
+/// Encodes `reply` within `limit` bytes. If it is too long, the additional records are dropped
+/// first, because they only save a second query. If it is still too long, it is truncated so that
+/// the client retries over TCP.
 fn encode_reply(
     mut reply: Message,
     outcome: QueryOutcome,
@@ -151,7 +156,7 @@ fn encode_reply(
     }
 }
 
-/// Fills in what `question` asks for.
+/// Adds the records that `question` requests to `reply`.
 fn fill_reply<S: RouteSource>(
     zone: &Zone,
     source: &S,
@@ -179,14 +184,14 @@ fn fill_reply<S: RouteSource>(
             reply.answers = answers;
             reply.additionals = additionals;
         }
-        // The SOA limits how long a negative answer may be kept (RFC 2308).
+        // The SOA record limits how long resolvers may cache a negative answer (RFC 2308).
         _ => reply.authorities = vec![soa(zone, source)],
     }
     outcome
 }
 
 enum DnsLookup {
-    /// The name is there, with these records of the type that was asked for.
+    /// The name exists. `answers` holds its records of the requested type, and may be empty.
     Rows {
         answers: Vec<Record>,
         additionals: Vec<Record>,
@@ -222,7 +227,7 @@ fn look_up_records<S: RouteSource>(
         ServiceLookup::Nothing => return DnsLookup::NoName,
         ServiceLookup::NotHere => return DnsLookup::NotHere,
     };
-    // Another node may know the standbys.
+    // This coordinator does not know the state of the standbys, but another coordinator may.
     let is_reads = matches!(
         part,
         ServiceQuery::Role(QueriedRole::Replicas) | ServiceQuery::Ports(QueriedRole::Replicas)
@@ -272,8 +277,8 @@ fn name_server_records(zone: &Zone, record_type: RecordType) -> DnsLookup {
     DnsLookup::answers(own)
 }
 
-/// The address record of this server. Empty if the zone names other servers, or if this one listens
-/// on all addresses.
+/// Returns this name server's own address record. The result is empty if other name servers are
+/// configured for the zone, or if this server listens on all addresses.
 fn own_address_records(zone: &Zone) -> Vec<Record> {
     let name = zone.servers.first();
     let own = zone.own_address.zip(name);

@@ -1,21 +1,19 @@
-//! The routes of Regent's services as DNS: a small authoritative responder, for clients that have
-//! no better way to follow a failover.
+//! A small authoritative DNS server that publishes the routes (primary and standby addresses) of
+//! Regent's services, for clients that have no better way to follow a failover.
 //!
 //! ```text
-//! bytes ─► answer (pure: zone + source) ─► bytes        serve: UDP and TCP around it, bounded
-//!            │        └── records: what endpoints are in DNS
-//!            └── zone: which names there are
+//! query ─► answer (pure function) ─► response     serve: UDP and TCP listeners, with limits
+//!            │        └── records: converts endpoints to DNS records
+//!            └── zone: classifies the queried name
 //! ```
 //!
-//! It answers from what the [`Source`] says at that moment and keeps nothing, so no answer is older
-//! than its question. Only the TTL limits how long resolvers keep an answer. The routes say which
-//! instance takes writes. Where they name none, there is no record, never an old one.
+//! Every response is built from the current data of the [`RouteSource`] and nothing is cached, so
+//! only the TTL determines how stale a resolver's answer can be. If a service has no primary, the
+//! response has no record, never the previous primary's.
 //!
-//! The library hickory-proto reads and writes the wire format. The makers of Hickory DNS maintain
-//! it. Their server is not used: it brings zone files, catalogs, transfers, updates and DNSSEC, and
-//! Regent needs none of them. Without them only two loops remain, and `serve` has these.
-//!
-//! This crate knows no node, no log and no wall clock.
+//! The hickory-proto library, maintained by the Hickory DNS project, handles the wire format.
+//! Hickory's server is not used, because Regent needs no zone files, catalogs, transfers, updates
+//! or DNSSEC. This crate does not depend on the coordinator, the Raft log or the wall clock.
 
 mod answer;
 mod records;
@@ -33,29 +31,29 @@ pub use answer::{DnsTransport, MAX_UDP_ANSWER, QueryOutcome, answer};
 pub use serve::{DnsSockets, TcpLimits, serve};
 pub use zone::{InvalidDnsName, Zone, dns_label};
 
-/// What is known of a service.
+/// Result of looking up a service by its DNS label.
 #[derive(Clone, Debug)]
 pub enum ServiceLookup {
-    /// Its routes.
+    /// The service exists and has these routes.
     Routes(Arc<Routes>),
     /// There is no such service.
     Nothing,
-    /// This node knows nothing yet, or nothing any more. The client should ask another node.
+    /// This coordinator has no current routing data. The client should query another coordinator.
     NotHere,
 }
 
-/// What the responder needs of a node.
+/// Provides the DNS server with a coordinator's routing data.
 pub trait RouteSource: Send + Sync + 'static {
-    /// Finds the service whose label ([`label_of`]) this is. Any client can cause a call with each
-    /// message that it sends, so this must not block.
+    /// Looks up a service by its DNS label (see [`dns_label`]). This must not block, because any
+    /// client can trigger a call with every query.
     fn find(&self, label: &str) -> ServiceLookup;
 
-    /// Serial of the zone: it rises with what is applied.
+    /// Returns the zone's SOA serial number, which increases as Raft log entries are applied.
     fn serial(&self) -> u32;
 
-    /// The place where clients are assumed to be. Standbys near to it come first.
+    /// Returns the assumed location of the clients. Standbys near that location are listed first.
     fn client_locality(&self) -> Locality;
 
-    /// A message was answered, or dropped.
+    /// Records that a DNS query was answered or dropped.
     fn record_outcome(&self, outcome: QueryOutcome);
 }

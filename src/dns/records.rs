@@ -1,4 +1,5 @@
-//! What endpoints are in DNS: addresses, aliases and ports.
+//! Converts the endpoints of a service into DNS records: A and AAAA for IP addresses, CNAME for
+//! host names, and SRV for ports.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,15 +12,15 @@ use regent_core::route::table::{RouteEndpoint, Routes};
 
 use crate::zone::{QueriedRole, Zone, parse_dns_name};
 
-/// Where an instance is, as it was declared.
+/// The host part of an instance's declared address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DeclaredHost {
     Ip(IpAddr),
     Name(Name),
 }
 
-/// Host and port of a declared address; `None`: DNS cannot express it. A name within this zone
-/// would be an alias that leads back here.
+/// Parses a declared address into host and port. Returns `None` if DNS cannot express the address.
+/// A host name inside this zone is rejected too, because it would create an alias loop.
 pub(crate) fn parse_address(zone: &Zone, address: &str) -> Option<(DeclaredHost, u16)> {
     if let Ok(socket) = address.parse::<SocketAddr>() {
         return Some((DeclaredHost::Ip(socket.ip()), socket.port()));
@@ -29,8 +30,9 @@ pub(crate) fn parse_address(zone: &Zone, address: &str) -> Option<(DeclaredHost,
     Some((DeclaredHost::Name(name), port.parse().ok()?))
 }
 
-/// The instances that have `role`, the nearest first. `turn` differs from question to question, so
-/// that equally near instances take turns in coming first.
+/// Returns the instances that have `role`, grouped by distance, nearest first. Each group is
+/// rotated by an offset that varies between queries, so that equally near instances take turns
+/// being first.
 pub(crate) fn endpoints<'a>(
     routes: &'a Routes,
     role: QueriedRole,
@@ -52,9 +54,9 @@ pub(crate) fn endpoints<'a>(
     tiers
 }
 
-/// Addresses of `tiers`, for a question about `name`. Addresses have no lasting order, so order
-/// cannot mark the primary as the last resort of reads. The primary is therefore included only
-/// where no other instance is.
+/// Returns the address records of `tiers` for the queried `name`. Resolvers may reorder addresses,
+/// so order cannot mark the primary as the last resort for reads. The primary is therefore included
+/// only if no other instance is available.
 pub(crate) fn address_records(
     zone: &Zone,
     name: &Name,
@@ -74,7 +76,7 @@ pub(crate) fn address_records(
     host_records(zone, name, record_type, selected)
 }
 
-/// The address of one instance.
+/// Returns the address or alias record of one instance.
 pub(crate) fn instance_records(
     zone: &Zone,
     name: &Name,
@@ -85,8 +87,9 @@ pub(crate) fn instance_records(
     host_records(zone, name, record_type, host.into_iter().collect())
 }
 
-/// An alias must be the only record of its name (RFC 1034), and names only one host. So hosts with
-/// names are left out if any host has an IP address. Otherwise only the first name is used.
+/// Builds address records for `hosts`, or a CNAME to the first host name if no host has an IP
+/// address. The two are never mixed, because a CNAME must be the only record of its name and has a
+/// single target (RFC 1034).
 fn host_records(
     zone: &Zone,
     name: &Name,
@@ -114,9 +117,9 @@ fn has_type(record_type: RecordType) -> impl Fn(&Record) -> bool {
     move |record| record.record_type() == record_type
 }
 
-/// Ports of `tiers`, and the addresses of their targets. The nearest tier has the lowest priority
-/// number. A target must be no alias (RFC 2782), so an instance that was declared by a host name
-/// has this name as its target.
+/// Returns the SRV records of `tiers`, and the address records of their targets. The nearest tier
+/// gets the lowest priority number. An SRV target must not be an alias (RFC 2782), so an instance
+/// declared by host name uses that name as its target.
 pub(crate) fn srv_records(
     zone: &Zone,
     name: &Name,

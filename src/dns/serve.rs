@@ -1,5 +1,5 @@
-//! UDP and TCP around the answers. This module trusts no sender: the cost of each message and each
-//! connection is bounded, and no bytes end the loops.
+//! Runs the UDP and TCP listeners of the DNS server. Senders are untrusted, so the cost of each
+//! message and connection is limited, and no input can terminate a listener.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,23 +16,25 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::answer::{DnsTransport, QueryOutcome, answer};
 use crate::{RouteSource, Zone};
 
-/// Longest question that is read: a name has 255 bytes, options are few.
+/// Maximum size of a query, in bytes. This is ample, because a name has at most 255 bytes and
+/// queries carry few options.
 const MAX_QUERY_BYTES: usize = 4_096;
-/// Pause after an error of a socket, so that a lasting error costs nothing.
+/// Pause after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_BACKOFF: Duration = Duration::from_millis(20);
-/// How often another port is tried where the system chooses one.
+/// Number of attempts to find a port that is free for both UDP and TCP, when the kernel chooses the
+/// port.
 const PORT_ATTEMPTS: usize = 16;
 
-/// What clients over TCP may use.
+/// Resource limits for DNS clients that connect over TCP.
 #[derive(Clone, Copy, Debug)]
 pub struct TcpLimits {
-    /// Connections at a time; more are closed at once.
+    /// Maximum number of concurrent connections. Further connections are closed immediately.
     pub max_connections: usize,
-    /// Connections at a time from one address.
+    /// Maximum number of concurrent connections from one IP address.
     pub max_per_address: usize,
-    /// Time for the client to send the next question completely, and again to take its answer.
+    /// Timeout for receiving the next complete query, and separately for sending its response.
     pub idle_timeout: Duration,
-    /// Longest life of a connection. A resolver then opens another one.
+    /// Maximum lifetime of a connection, after which the resolver has to reconnect.
     pub max_lifetime: Duration,
 }
 
@@ -47,7 +49,7 @@ impl Default for TcpLimits {
     }
 }
 
-/// The two sockets of a responder, at one address.
+/// The UDP and TCP sockets of the DNS server, both bound to the same address.
 #[derive(Debug)]
 pub struct DnsSockets {
     udp: UdpSocket,
@@ -55,10 +57,11 @@ pub struct DnsSockets {
 }
 
 impl DnsSockets {
-    /// Opens both at `address`; with port 0 at one that is free for both.
+    /// Binds both sockets to `address`. With port 0, it chooses a port that is free for both UDP
+    /// and TCP.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the I/O error if a socket cannot be bound.
     pub async fn open(address: SocketAddr) -> io::Result<Self> {
         let mut attempts = if address.port() == 0 { PORT_ATTEMPTS } else { 1 };
         loop {
@@ -72,16 +75,16 @@ impl DnsSockets {
         }
     }
 
-    /// Where they are.
+    /// Returns the local address of both sockets.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the I/O error if the address cannot be read.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.udp.local_addr()
     }
 }
 
-/// Answers on `ports` for as long as it is polled.
+/// Answers DNS queries on both sockets until the future is dropped.
 pub async fn serve<S: RouteSource>(
     ports: DnsSockets,
     zone: Zone,
@@ -93,8 +96,8 @@ pub async fn serve<S: RouteSource>(
     tokio::join!(serve_udp(udp, &zone, source.as_ref()), serve_tcp(tcp, &zone, &source, bounds));
 }
 
-/// The answer, whatever the bytes are. Any sender can send them, and a third-party library decodes
-/// them. A panic there must not end the node.
+/// Answers a query and catches any panic. A third-party library decodes the untrusted bytes, and a
+/// panic there must not terminate the coordinator.
 fn answer_catching_panics<S: RouteSource>(
     zone: &Zone,
     source: &S,
@@ -113,8 +116,8 @@ fn answer_catching_panics<S: RouteSource>(
     reply
 }
 
-/// Answers one datagram after the other. An answer takes microseconds. The system drops the
-/// datagrams that it has no room for.
+/// Answers UDP queries sequentially, since each takes only microseconds. The kernel drops datagrams
+/// when the receive buffer is full.
 async fn serve_udp<S: RouteSource>(udp: UdpSocket, zone: &Zone, source: &S) {
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
@@ -166,16 +169,15 @@ async fn serve_tcp<S: RouteSource>(
         }
         let (zone, source) = (zone.clone(), source.clone());
         let task = open.spawn(async move {
-            // An error ends the connection, so the client cannot be told of it.
+            // Ignore the error: it closes the connection, so it cannot be reported to the client.
             let _ = serve_connection(stream, &zone, source.as_ref(), bounds).await;
         });
         whose.insert(task.id(), from.ip());
     }
 }
 
-/// Answers the questions of one connection, each before the next is read. A client that sends many
-/// at once gets its answers in that order. While a client takes no answers, its questions are not
-/// read.
+/// Answers the queries of one TCP connection in order, each before reading the next. If the client
+/// stops reading responses, the server stops reading its queries.
 async fn serve_connection<S: RouteSource>(
     mut stream: TcpStream,
     zone: &Zone,
@@ -200,7 +202,7 @@ async fn serve_connection<S: RouteSource>(
     }
 }
 
-/// Reads the next question into `buffer`, and returns its length.
+/// Reads the next length-prefixed query into `buffer`, and returns its length.
 async fn read_query(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let length = usize::from(stream.read_u16().await?);
     let Some(query_bytes) = buffer.get_mut(..length) else {

@@ -1,47 +1,48 @@
-//! Which names there are: `<role>.<service>.<zone>`, `<instance>.<service>.<zone>`, and what lies
-//! between and below.
+//! Defines the names in Regent's DNS zone: `<role>.<service>.<zone>`,
+//! `<instance>.<service>.<zone>`, their parent names, and the SRV names below a role.
 //!
-//! Names are compared without case, as DNS does. A service or an instance has a name here when its
-//! own name is one label: letters, digits, `-` and `_`, at most 63 of them.
+//! Names are compared case-insensitively. A service or instance appears in DNS only if its name is
+//! a valid label: at most 63 letters, digits, `-` and `_`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::rr::Name;
 
-/// Longest zone name. Below it there must be room for the longest instance of the longest service,
-/// or for `_postgresql._tcp.replicas` of it.
+/// Maximum length of the zone name. It leaves space for the longest service label plus either the
+/// longest instance label or `_postgresql._tcp.replicas`.
 const MAX_ZONE_BYTES: usize = 120;
 /// Longest label (RFC 1035).
 const MAX_LABEL_BYTES: usize = 63;
 
-/// Why a text is no name of DNS.
+/// The reason why a string is not a valid DNS name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDnsName {
-    /// It is empty, or has an empty label.
+    /// The name is empty, or contains an empty label.
     #[error("one of its dot-separated labels is empty")]
     Empty,
     /// A label is longer than DNS allows.
     #[error("the label {0:?} is longer than 63 bytes")]
     LongLabel(String),
-    /// A character that does not belong there.
+    /// The name contains a character that is not allowed in a label.
     #[error(
         "it contains {0:?}; only letters, digits, '-' and '_' are allowed, with dots between \
          labels"
     )]
     BadCharacter(char),
-    /// The whole is too long.
+    /// The name as a whole is too long.
     #[error("it is {0} bytes long, and the maximum is {MAX_ZONE_BYTES}")]
     Long(usize),
 }
 
-/// The label of a service's or an instance's name: lower case. `None`: it has none.
+/// Returns the lowercase DNS label for a service or instance name, or `None` if the name is not a
+/// valid label.
 pub fn dns_label(name: &str) -> Option<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let is_label = (1..=MAX_LABEL_BYTES).contains(&name.len()) && name.chars().all(fits);
     is_label.then(|| name.to_ascii_lowercase())
 }
 
-/// A name of several labels, with or without the dot at its end.
+/// Parses a DNS name, with or without a trailing dot.
 pub(crate) fn parse_dns_name(text: &str) -> Result<Name, InvalidDnsName> {
     let text = text.strip_suffix('.').unwrap_or(text);
     if text.len() > MAX_ZONE_BYTES * 2 {
@@ -65,7 +66,7 @@ fn is_label_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_')
 }
 
-/// The role that a name asks for.
+/// The database role that a queried DNS name selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueriedRole {
     Primary,
@@ -82,28 +83,29 @@ impl QueriedRole {
     }
 }
 
-/// What a name of the zone is.
+/// Classification of a queried name that lies within the zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum QueriedName {
     /// The zone itself.
     Apex,
-    /// This server at `ns.<zone>`, if the configuration names no other server. A service called
-    /// `ns` still has its names below that.
+    /// `ns.<zone>`, which refers to this server unless other name servers are configured. A service
+    /// called `ns` can still use the names below it.
     Server,
-    /// A name of a service, or a name below it. The service must exist.
+    /// The name of a service, or a name below it. The caller must still check that the service
+    /// exists.
     Of { service: String, part: ServiceQuery },
-    /// No service could have it.
+    /// The name contains an invalid label, so it cannot belong to any service.
     Nothing,
 }
 
-/// The part of a service that a name asks for.
+/// What a queried DNS name selects within a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ServiceQuery {
-    /// There are no records at the name itself, but there are names below it.
+    /// An empty non-terminal: the name has no records itself, but names exist below it.
     Between,
     /// The addresses of the instances that have a role.
     Role(QueriedRole),
-    /// The same instances with ports and order.
+    /// The SRV records, with ports and priorities, of the instances that have a role.
     Ports(QueriedRole),
     /// The address of an instance, whatever its role.
     Instance(String),
@@ -111,27 +113,28 @@ pub(crate) enum ServiceQuery {
     Unknown,
 }
 
-/// The zone that is answered for.
+/// The DNS zone for which this server is authoritative.
 #[derive(Clone, Debug)]
 pub struct Zone {
     pub(crate) origin: Name,
-    /// How long answers may be kept, in seconds.
+    /// How long resolvers may cache a response, in seconds.
     pub(crate) ttl: u32,
-    /// Its servers; the first is named in the SOA, too.
+    /// The zone's name servers. The first also appears in the SOA record.
     pub(crate) servers: Vec<Name>,
-    /// Address of [`Asked::Server`].
+    /// IP address of `ns.<zone>`. `None` if other name servers are configured, or if this server
+    /// listens on all addresses.
     pub(crate) own_address: Option<IpAddr>,
     /// Whether `ns.<zone>` is this server.
     uses_default_ns: bool,
 }
 
 impl Zone {
-    /// Zone `origin`, whose answers may be kept for `ttl` seconds. `servers` are its name servers,
-    /// as the zone above names them. If there are none, the server is `ns.<zone>`, which is at
-    /// `listens`.
+    /// Creates the zone `origin` with a TTL of `ttl` seconds. `servers` are its name servers, as
+    /// delegated by the parent zone. If the list is empty, the name server is `ns.<zone>` at the
+    /// address `listens`.
     ///
     /// # Errors
-    /// What is wrong with `origin` or one of `servers`.
+    /// Fails if `origin` or one of `servers` is not a valid DNS name.
     pub fn new(
         origin: &str,
         ttl: u32,
@@ -159,7 +162,7 @@ impl Zone {
         self.origin.zone_of(name)
     }
 
-    /// What `name`, which lies in the zone, is.
+    /// Classifies `name`, which must lie within the zone.
     pub(crate) fn classify(&self, name: &Name) -> QueriedName {
         let above = usize::from(self.origin.num_labels());
         let labels: Option<Vec<String>> = name.iter().map(normalize_label).collect();
@@ -183,7 +186,8 @@ impl Zone {
         QueriedName::Of { service: (*service).to_owned(), part }
     }
 
-    /// `<instance>.<service>.<zone>`, where there is such a name that is the instance's alone.
+    /// Returns `<instance>.<service>.<zone>`, or `None` if a label is invalid or the instance is
+    /// named like a role (`primary` or `replicas`).
     pub(crate) fn instance_name(&self, service: &str, instance: &str) -> Option<Name> {
         let (service, instance) = (dns_label(service)?, dns_label(instance)?);
         if QueriedRole::from_label(&instance).is_some() {
@@ -193,7 +197,7 @@ impl Zone {
         of_service.prepend_label(instance.as_bytes()).ok()
     }
 
-    /// Why an instance cannot be found here; `None`: it can be found.
+    /// Returns the reason why an instance cannot be published in DNS, or `None` if it can.
     pub fn exclusion_reason(
         &self,
         service: &str,
@@ -216,7 +220,8 @@ impl Zone {
     }
 }
 
-/// A label in the form that is compared; `None`: no name of this zone looks like this.
+/// Converts a queried label to lowercase for comparison. Returns `None` if it is not a valid label
+/// in this zone.
 fn normalize_label(label: &[u8]) -> Option<String> {
     dns_label(std::str::from_utf8(label).ok()?)
 }

@@ -1,6 +1,8 @@
-//! A driver as an ordinary client of a server on any host, for the probe of a drill.
+//! Uses a driver as an ordinary client of a server on any host, to send the test writes of a
+//! failover drill.
 //!
-//! It must send no call that changes a server's role: that server belongs to its agent.
+//! The client must never send a call that changes the server's role, because only the server's own
+//! agent may do that.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +14,7 @@ use crate::handle::{CallError, Driver};
 use crate::valkey::split_address;
 use crate::wire::{CheckReadResponse, DriverCall, Hello, VERSION};
 
-/// Reads and writes keys at one address.
+/// Reads and writes keys on one server, through a dedicated driver process.
 #[derive(Debug)]
 pub struct DriverClient {
     driver: Driver,
@@ -20,7 +22,8 @@ pub struct DriverClient {
 }
 
 impl DriverClient {
-    /// The driver starts with the first call. `address` is `host:port`.
+    /// Creates a client for the server at `address` (`host:port`). The driver process starts on the
+    /// first call.
     pub fn new(
         command: Vec<String>,
         settings: Value,
@@ -42,13 +45,14 @@ impl DriverClient {
         Ok(Self { driver: Driver::new(command, hello, None), _dir: dir })
     }
 
-    /// `None`: the key is missing.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     pub async fn read(&self, key: &str, within: Duration) -> Result<Option<String>, CallError> {
         let call = DriverCall::CheckRead { key: key.to_owned() };
         self.driver.call(call, within).await.map(|it: CheckReadResponse| it.value)
     }
 
-    /// Returns when the server has acknowledged the write. `None` deletes the key.
+    /// Writes `key` and waits for the server's acknowledgement. A `value` of `None` deletes the
+    /// key.
     pub async fn write(
         &self,
         key: &str,

@@ -1,7 +1,9 @@
-//! The agent's handle of its driver: typed calls, their deadlines, and restarts.
+//! The agent's handle to its driver process. It provides typed calls, enforces their deadlines, and
+//! restarts the driver.
 //!
-//! Two changing calls must never overlap. So a task holds the turn until the driver has answered or is gone,
-//! whether or not the caller still waits. A call that is dropped before its turn is never sent.
+//! Calls that modify the server must never overlap. A background task therefore holds a lock until
+//! the driver has answered or exited, even if the caller stops waiting. A call that is cancelled
+//! before it gets the lock is never sent.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,17 +21,20 @@ use crate::wire::{
     ServerStartCommand, SyncResponse,
 };
 
-/// A driver that overruns `within` by this much is killed. No call takes longer than the sum of the two.
+/// Grace period after a call's timeout (`within`), after which the driver is killed. No call takes
+/// longer than its timeout plus this period.
 pub const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
-/// The time for a start and `hello`. An interpreter starts slowly on a loaded host.
+/// Time allowed for the driver to start and answer `hello`. It is generous because an interpreter
+/// starts slowly on a loaded host.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first restart is immediate. The pause before further ones doubles between these bounds.
+/// Lower bound of the restart backoff. The first restart is immediate, and the delay then doubles
+/// up to `MAX_BACKOFF`.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// A process that has lived so long resets the backoff.
+/// A driver process that runs for this long resets the restart backoff.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
 
-/// Why a call has no result.
+/// The reason why a call to the driver failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The driver has answered with an error.
@@ -44,7 +49,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Whether the driver itself has answered. Other errors say nothing about the server.
+    /// Returns true if the driver itself replied with this error. Other errors give no information
+    /// about the server.
     pub fn is_driver_reply(&self) -> bool {
         matches!(self, Self::Answered(_))
     }
@@ -56,9 +62,11 @@ impl CallError {
 
 const TIMEOUT_MESSAGE: &str = "did not answer in time";
 
-/// A supervised driver. Its process starts with the first call, and ends with the last clone.
+/// Handle to a supervised driver. The process starts on the first call, and is killed when the last
+/// clone of the handle is dropped.
 ///
-/// The `within` of each call includes the wait for a start and for earlier changing calls.
+/// Each call's timeout (`within`) includes the time spent waiting for the driver to start and for
+/// earlier modifying calls.
 #[derive(Clone)]
 pub struct Driver(Arc<DriverState>);
 
@@ -70,13 +78,13 @@ struct DriverState {
     current: Mutex<Option<DriverRun>>,
 }
 
-/// The newest process.
+/// The most recently started driver process, with its `hello` result and restart backoff.
 #[derive(Clone)]
 struct DriverRun {
     process: Arc<DriverProcess>,
     greeting: watch::Receiver<Option<Result<Greeting, CallError>>>,
     began_at: std::time::Instant,
-    /// The pause after this process, if it ends early.
+    /// Delay before the next restart if this process exits soon after starting.
     backoff: Duration,
 }
 
@@ -87,7 +95,8 @@ impl fmt::Debug for Driver {
 }
 
 impl Driver {
-    /// `user` is the user id and the group id under which the driver runs.
+    /// Creates the handle without starting the driver. `user` is the user id and group id under
+    /// which the driver runs.
     pub fn new(command: Vec<String>, hello: Hello, user: Option<(u32, u32)>) -> Self {
         Self(Arc::new(DriverState {
             command,
@@ -98,7 +107,7 @@ impl Driver {
         }))
     }
 
-    /// The present process's answer to `hello`.
+    /// Returns the current driver process's response to `hello`.
     pub async fn greeting(&self, within: Duration) -> Result<Greeting, CallError> {
         timeout(within, self.ensure_started().wait_for_greeting())
             .await
@@ -114,7 +123,8 @@ impl Driver {
         Ok(start)
     }
 
-    /// Changes nothing. A server that does not respond gives an answered error.
+    /// Returns the server's current state without modifying it. If the server does not respond, the
+    /// driver replies with an error.
     pub async fn observe(&self, within: Duration) -> Result<DriverObservation, CallError> {
         self.call(DriverCall::Observe {}, within).await
     }
@@ -141,8 +151,8 @@ impl Driver {
         self.exchange(call, within).await.map(drop)
     }
 
-    /// [`Self::follow`] with `discard`, for data that holds no lost write. The driver may delete its copy
-    /// later.
+    /// Like [`Self::follow`] with `discard`, but for data that contains no lost writes, so the
+    /// driver may later delete the copy that it saves.
     pub async fn follow_redundant(
         &self,
         upstream: &str,
@@ -152,9 +162,11 @@ impl Driver {
         self.exchange(call, within).await.map(drop)
     }
 
-    /// Makes the server writable, and returns its new history with the fork as `end`.
+    /// Makes the server writable. Returns its new replication history, with the fork position in
+    /// `end`.
     ///
-    /// The driver refuses unless the server has the history of `at_least`, and at least its end.
+    /// The driver refuses unless the server is on the history of `at_least` and has reached that
+    /// position.
     pub async fn promote(
         &self,
         at_least: Option<&ReplicationPosition>,
@@ -163,17 +175,20 @@ impl Driver {
         self.call(DriverCall::Promote { at_least: at_least.cloned() }, within).await
     }
 
-    /// Admits clients, or refuses them and ends their sessions.
+    /// Allows client connections if `open` is true. Otherwise rejects new connections and
+    /// terminates existing sessions.
     pub async fn admit(&self, open: bool, within: Duration) -> Result<(), CallError> {
         self.exchange(DriverCall::Admit { open }, within).await.map(drop)
     }
 
-    /// Sends a mark down the stream, waits for `standbys` to have it, and returns how many have it in time.
+    /// Writes a marker to the replication stream and waits until `standbys` standbys have it.
+    /// Returns the number that received it in time.
     pub async fn sync(&self, standbys: u32, within: Duration) -> Result<u32, CallError> {
         self.call(DriverCall::Sync { standbys }, within).await.map(|it: SyncResponse| it.standbys)
     }
 
-    /// Kills the process and waits for its end. The next call starts a new one without a backoff.
+    /// Kills the driver process and waits for it to exit. The next call starts a new process
+    /// without a backoff.
     pub async fn stop(&self) {
         let Some(run) = self.0.current.lock().clone() else { return };
         run.process.kill("was stopped".into());
@@ -205,7 +220,8 @@ impl Driver {
             let mut run = self.ensure_started();
             match run.wait_for_greeting().await {
                 Ok(_) => Ok((turn, run.process)),
-                // Bad settings must not look like a server that does not respond.
+                // Report a failed `hello` as a broken driver, so that bad settings are not mistaken
+                // for an unresponsive server.
                 Err(CallError::Answered(why)) => {
                     Err(CallError::Broken(format!("refuses to start: {why}")))
                 }
@@ -214,7 +230,8 @@ impl Driver {
         };
         let (turn, process) =
             timeout_at(deadline, ready).await.map_err(|_| CallError::NotSent)??;
-        // After a slow start of the driver, the rest of the time would make a healthy server look silent.
+        // If a slow driver start used up over half the timeout, the remainder could make a healthy
+        // server seem unresponsive.
         if !call.is_mutating() && deadline - Instant::now() < within / 2 {
             return Err(CallError::NotSent);
         }
@@ -228,7 +245,8 @@ impl Driver {
         answer.ok().and_then(Result::ok).ok_or_else(CallError::timed_out)?
     }
 
-    /// Returns the newest process, after a restart if one is due.
+    /// Returns the current driver process. Starts a new one if none is running and the backoff has
+    /// elapsed.
     fn ensure_started(&self) -> DriverRun {
         let mut newest = self.0.current.lock();
         let mut backoff = Duration::ZERO;
@@ -282,7 +300,8 @@ async fn greet(process: &DriverProcess, hello: Hello) -> Result<Greeting, CallEr
     Ok(greeting)
 }
 
-/// Returns when the process has answered or is gone.
+/// Sends a call and waits for the response. If the driver misses the deadline and its grace period,
+/// kills the driver and waits for it to exit.
 async fn call_or_kill(
     process: &DriverProcess,
     call: &DriverCall,

@@ -1,8 +1,10 @@
-//! regent-driver: engines outside Regent. docs/drivers.md has the contract.
+//! Support for drivers: external programs through which Regent manages engines other than
+//! PostgreSQL. docs/drivers.md specifies the contract.
 //!
-//! A driver is a child of the agent that speaks the JSON lines of [`wire`]. [`Driver`] is the agent's handle.
-//! [`valkey`] is a driver, and [`check`] tests any driver against the contract.
-//! A driver is no part of the fence, so this crate must never know of leases, nodes or the fencer.
+//! A driver is a child process of the agent, and exchanges the JSON lines defined in [`wire`]. The
+//! agent calls it through [`Driver`]. [`valkey`] is the built-in driver, and [`check`] tests any
+//! driver against the contract. Fencing does not rely on drivers, so this crate must not depend on
+//! leases, coordinators or the fencer.
 
 pub mod check;
 mod client;

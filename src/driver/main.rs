@@ -1,4 +1,5 @@
-//! The driver for Valkey as a program of its own, so that this crate's tests need no build of `regent`.
+//! Builds the Valkey driver as a standalone program, so that this crate's tests do not need the
+//! `regent` binary.
 
 fn main() {
     regent_driver::valkey::serve();

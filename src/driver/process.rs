@@ -1,7 +1,8 @@
-//! One process of a driver: its start without rights, its pipes, and its end.
+//! Manages one driver process: starts it without privileges, serves its pipes, and kills it.
 //!
-//! Open calls must never fail before the process is gone, or a successor could work beside it.
-//! A thread of its own is the parent: capabilities and the parent-death signal belong to threads.
+//! Pending calls fail only after the process has exited. Otherwise a replacement driver could act
+//! on the server while the old one still runs. A dedicated thread spawns the process, because Linux
+//! ties capabilities and the parent-death signal to threads.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -19,31 +20,36 @@ use tokio::sync::oneshot;
 
 use crate::wire::{CallResult, DriverCall, parse_answer};
 
-/// The longest answer. An observation has some hundred bytes.
+/// Maximum size of one response line from the driver. A typical `observe` response has a few
+/// hundred bytes.
 const MAX_ANSWER_BYTES: u64 = 1 << 20;
-/// A longer line of stderr becomes several lines of the agent's log.
+/// Maximum length of a logged stderr line. Longer lines are split into several entries in the
+/// agent's log.
 const MAX_LOG_BYTES: u64 = 4_096;
-/// How much of a malformed line an error repeats.
+/// Number of bytes of a malformed line that are quoted in the error message.
 const QUOTED_BYTES: usize = 80;
-/// The wait for the end of stderr, which a child outside the driver's process group may hold open.
+/// Maximum wait for stderr to close, because a descendant outside the driver's process group may
+/// keep it open.
 const STDERR_WAIT: Duration = Duration::from_millis(100);
 
-/// A command that leads a process group, and dies with the thread that starts it.
+/// Builds a command that runs in its own process group, and is killed when the spawning thread
+/// exits.
 pub(crate) fn thread_bound_command(words: &[String]) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig=KILL", "--"]).args(words).process_group(0);
     command
 }
 
-/// Kills a child and its process group. The child must not be reaped yet, so that the id is still its own.
+/// Kills a child and its process group. The child must not have been reaped yet, or its pid could
+/// belong to another process.
 pub(crate) fn kill_group(child: &mut Child) -> Option<std::process::ExitStatus> {
-    // Either fails if the process has ended already.
+    // Ignore errors: either call fails if the process has already exited.
     let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
     let _ = child.kill();
     child.wait().ok()
 }
 
-/// Why and when a process has ended.
+/// Why and when a driver process exited.
 #[derive(Clone)]
 pub(crate) struct ProcessExit {
     pub why: String,
@@ -57,10 +63,10 @@ struct CallTable {
     exit: Option<ProcessExit>,
 }
 
-/// The state that the threads of one process share.
+/// State shared by the threads that serve one driver process.
 struct DriverProcessState {
     calls: Mutex<CallTable>,
-    /// Takes the reason for a kill. The first one counts.
+    /// Channel for kill requests, each with its reason. Only the first reason is reported.
     kill_requests: mpsc::Sender<String>,
 }
 
@@ -71,7 +77,8 @@ pub(crate) struct DriverProcess {
 }
 
 impl DriverProcess {
-    /// A start that fails appears as a process that has ended.
+    /// Starts the driver. If that fails, the returned value behaves like a process that has already
+    /// exited.
     pub fn start(words: Vec<String>, user: Option<(u32, u32)>) -> Self {
         let (kill_requests, killed) = mpsc::channel();
         let (requests, lines) = mpsc::channel();
@@ -113,7 +120,8 @@ impl DriverProcess {
         (id, answer)
     }
 
-    /// `why` continues the words "the driver".
+    /// Requests that the process be killed. `why` must complete a sentence that starts with "the
+    /// driver".
     pub fn kill(&self, why: String) {
         let _ = self.shared.kill_requests.send(why);
     }
@@ -128,7 +136,7 @@ impl DriverProcess {
             if let Some(end) = self.exit() {
                 return end.why;
             }
-            // A call that is never sent fails at the end of the process.
+            // Register a call without sending it: its receiver fails when the process exits.
             let _ = self.register_call().1.await;
         }
     }
@@ -144,16 +152,17 @@ fn spawn_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new().name("driver".into()).spawn(work).map(drop)
 }
 
-/// Drops the calling thread's capabilities for good, and starts the driver.
+/// Permanently drops the calling thread's capabilities, then starts the driver.
 fn spawn(words: &[String], user: Option<(u32, u32)>) -> io::Result<Child> {
     let mut command = thread_bound_command(words);
-    // With this socket, the driver could speak to systemd as the agent.
+    // Otherwise the driver could send notifications to systemd in the agent's name.
     command.env_remove("NOTIFY_SOCKET");
     let mut kept = CapabilitySet::empty();
     if let Some((uid, gid)) = user {
         command.uid(uid).gid(gid);
         if uid != 0 {
-            // The child loses these with its change of user. The thread needs KILL to signal it then.
+            // The child loses these capabilities when it switches user. This thread then needs KILL
+            // to signal it.
             kept = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::KILL;
         }
     }
@@ -162,13 +171,13 @@ fn spawn(words: &[String], user: Option<(u32, u32)>) -> io::Result<Child> {
     sets.effective &= kept;
     sets.inheritable = CapabilitySet::empty();
     set_capabilities(None, sets)?;
-    // Otherwise root would regain all capabilities at its exec.
+    // Otherwise a driver running as root would regain all capabilities on exec.
     set_no_new_privs(true)?;
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().map_err(|error| io::Error::other(format!("cannot run setpriv: {error}")))
 }
 
-/// Copies stderr to the agent's log, and returns its last line.
+/// Copies the driver's stderr to the agent's log, and returns the last non-empty line.
 fn forward_stderr(stderr: impl Read) -> Option<String> {
     let (mut stderr, mut last) = (BufReader::new(stderr), None);
     while let Some(line) = read_line(&mut stderr, MAX_LOG_BYTES) {
@@ -187,7 +196,8 @@ fn read_line(from: &mut impl BufRead, max_bytes: u64) -> Option<Vec<u8>> {
 }
 
 impl DriverProcessState {
-    /// Serves the pipes until there is a reason to kill the child. Returns that reason.
+    /// Serves the child's pipes until a kill is requested or its output ends, then kills the child.
+    /// Returns the reason.
     fn supervise(
         self: &Arc<Self>,
         mut child: Child,
@@ -216,7 +226,8 @@ impl DriverProcessState {
         Ok(why)
     }
 
-    /// Hands each answer to its call. Returns the reason why no more can come.
+    /// Delivers each response to its pending call until stdout closes or the driver violates the
+    /// protocol. Returns the reason for stopping.
     fn read_answers(&self, stdout: impl Read) -> String {
         let mut stdout = BufReader::new(stdout);
         while let Some(line) = read_line(&mut stdout, MAX_ANSWER_BYTES) {

@@ -1,6 +1,6 @@
-//! The messages between an agent and its driver: one JSON object on each line.
+//! Defines the messages between an agent and its driver, sent as one JSON object per line.
 //!
-//! Drivers are other people's programs, so a field must never change its meaning within a version.
+//! Third parties write drivers, so a field must never change its meaning within a protocol version.
 //! Both sides ignore unknown fields.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub const VERSION: u32 = 1;
 /// The arguments of the first call to each driver process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The versions that the agent speaks.
+    /// The protocol versions that the agent supports.
     pub versions: Vec<u32>,
     pub service: String,
     pub instance: String,
@@ -24,59 +24,61 @@ pub struct Hello {
     pub run_dir: PathBuf,
     pub listen_host: String,
     pub port: u16,
-    /// The table `[driver.settings]`.
+    /// Contents of the `[driver.settings]` table in the agent's configuration.
     #[serde(default)]
     pub settings: Value,
 }
 
-/// The answer to `hello`.
+/// The driver's response to the `hello` call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
-    /// One of [`Hello::versions`].
+    /// The protocol version that the driver chose from [`Hello::versions`].
     pub version: u32,
-    /// Equal on all instances of a service.
+    /// Name of the database engine. It must be the same on all instances of a service.
     pub engine: String,
 }
 
-/// The command that starts the server closed, read-only and without an upstream.
+/// The command that starts the server read-only, without an upstream, and rejecting client
+/// connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStartCommand {
-    /// The first word may be a name on `PATH`.
+    /// The program and its arguments. The program may be a name to look up in `PATH`.
     pub command: Vec<String>,
     #[serde(default)]
     pub env: BTreeMap<String, String>,
 }
 
-/// A position in a stream of writes.
+/// A server's position in the replication stream, comparable to a PostgreSQL timeline and LSN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationPosition {
-    /// An opaque name that each promotion renews.
+    /// Opaque id of the replication history. Each promotion creates a new one.
     pub history: String,
-    /// Rises with each write, and continues across a promotion.
+    /// Replication offset. It increases with each write, and is not reset by a promotion.
     pub end: u64,
 }
 
-/// The state of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServerState {
     Down,
-    /// The server reads its files, or a full copy from its upstream.
+    /// The server is loading its data files, or a full copy from its upstream.
     Loading,
-    /// The server is alive, but does not tell its state. Only the warnings beside it are valid.
+    /// The server is running but does not report its state. Only the `warnings` field of the
+    /// observation is valid.
     Busy,
     Standby,
     Primary,
 }
 
-/// The answer to `observe` and `detach`.
+/// A server's state, as the driver reports it in response to `observe` and `detach`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriverObservation {
     pub state: ServerState,
     /// The server has no data at all, and no position.
     #[serde(default)]
     pub is_empty: bool,
-    /// `None` on a server with data means that its history is unknown.
+    /// The server's replication position. `None` on a server that has data means that its history
+    /// is unknown.
     pub position: Option<ReplicationPosition>,
     pub upstream: Option<Upstream>,
     /// The standbys that are in sync.
@@ -93,7 +95,7 @@ pub struct DriverObservation {
 }
 
 impl DriverObservation {
-    /// A server of which only the state is known.
+    /// Creates an observation in which only the state is known.
     pub fn from_state(state: ServerState) -> Self {
         Self {
             state,
@@ -111,10 +113,10 @@ impl DriverObservation {
 /// The server that a standby follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upstream {
-    /// As given to `follow`.
+    /// The upstream's address, as it was passed to `follow`.
     pub address: String,
     pub streams: bool,
-    /// The time since the standby last heard its upstream.
+    /// Milliseconds since the standby last received anything from its upstream.
     pub silent_ms: u64,
 }
 
@@ -123,7 +125,8 @@ pub struct Upstream {
 pub struct StandbyStream {
     /// The standby's [`Hello::instance`].
     pub instance: String,
-    /// The end that the standby has acknowledged; 0 if the primary does not know it.
+    /// The replication offset that the standby has acknowledged, or 0 if the primary does not know
+    /// it.
     #[serde(default)]
     pub end: u64,
 }
@@ -132,14 +135,15 @@ pub struct StandbyStream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PingResult {
-    /// An error reply counts as an answer.
+    /// The peer replied. An error reply counts too.
     Answers,
     /// The peer's host refuses the connection.
     Refused,
     Silent,
 }
 
-/// A call with its arguments. Empty braces make `args` an object in each request.
+/// A request to the driver, with its arguments. Variants without arguments use empty braces so that
+/// `args` is always a JSON object.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "call", content = "args", rename_all = "snake_case")]
 pub(crate) enum DriverCall {
@@ -153,7 +157,8 @@ pub(crate) enum DriverCall {
     Follow {
         upstream: String,
         discard: bool,
-        /// With `discard`: the upstream or an earlier copy has all of this data.
+        /// Used with `discard`: true if the upstream or an earlier saved copy contains all the data
+        /// being discarded.
         #[serde(default)]
         redundant: bool,
     },
@@ -176,28 +181,29 @@ pub(crate) enum DriverCall {
 }
 
 impl DriverCall {
-    /// Whether the call must wait for the changing call before it.
+    /// Returns true if the call may modify the server, and so must wait for the previous modifying
+    /// call.
     pub(crate) fn is_mutating(&self) -> bool {
         !matches!(self, Self::Observe {} | Self::Ping { .. })
     }
 }
 
-/// The answer to `ping`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PingResponse {
     pub pong: PingResult,
 }
 
-/// The answer to `sync`.
+/// Response to `sync`: the number of standbys that received the marker in time.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SyncResponse {
     pub standbys: u32,
 }
 
-/// A call's result, or the driver's sentence about its failure.
+/// The result of a driver call, or the driver's error message.
 pub(crate) type CallResult = Result<Value, String>;
 
-/// Reads the id and the answer of a line; `None`: the line is no answer.
+/// Parses a line of driver output into the call id and its result. Returns `None` if the line is
+/// not a valid response.
 pub(crate) fn parse_answer(line: &[u8]) -> Option<(u64, CallResult)> {
     let Value::Object(mut fields) = serde_json::from_slice(line).ok()? else { return None };
     let id = fields.get("id")?.as_u64()?;
@@ -208,7 +214,7 @@ pub(crate) fn parse_answer(line: &[u8]) -> Option<(u64, CallResult)> {
     }
 }
 
-/// The answer to `check_read`.
+/// Response to `check_read`. `value` is `None` if the key does not exist.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct CheckReadResponse {
     pub value: Option<String>,

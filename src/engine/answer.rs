@@ -1,8 +1,8 @@
-//! What an error of a login or a query says of the server that it came from.
+//! Classifies a login or query error by whether it proves that the server is alive.
 //!
-//! An error with an SQLSTATE was written by a living server: it must never be read as the death of
-//! a primary. Two codes still mean that there is no service. With one the server starts, shuts down
-//! or recovers. With the other it has just crashed.
+//! An error with an SQLSTATE comes from a running server, so it must not be mistaken for the death
+//! of a primary. Two codes are exceptions and mean that there is no service: one for a server that
+//! is starting, shutting down or recovering, and one for a server that has just crashed.
 
 use std::error::Error as _;
 
@@ -10,19 +10,21 @@ use tokio_postgres::error::SqlState;
 
 use crate::error::SqlError;
 
-/// What a living server answered to a login.
+/// The way in which a running server rejected a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoginRejection {
-    /// It refuses this role, database or address.
+    /// The server refuses this role, database or address.
     Refused,
-    /// It has no free connection for it.
+    /// The server has no free connection slot.
     Full,
-    /// The new session was ended, or the server begins to shut down: the next login shows which.
+    /// The new session was terminated, or the server is beginning to shut down. The next login
+    /// shows which.
     Ended,
 }
 
 impl SqlError {
-    /// What a living and serving server answered; `None`: the error does not prove that there is one.
+    /// Returns how the server rejected the request, or `None` if the error does not prove that a
+    /// server is running and serving.
     pub fn login_rejection(&self) -> Option<LoginRejection> {
         match self {
             Self::Connect(source) | Self::Statement { source, .. } => classify_error(source),
@@ -33,12 +35,13 @@ impl SqlError {
         }
     }
 
-    /// Whether the server has answered a login by saying that it starts, shuts down or recovers.
+    /// True if the server refused a login because it is starting, shutting down or recovering.
     pub(crate) fn cannot_connect_now(&self) -> bool {
         matches!(self, Self::Connect(source) if source.code() == Some(&SqlState::CANNOT_CONNECT_NOW))
     }
 
-    /// The server's own words, with its code and hint; without any, the error's.
+    /// Returns the server's error message with its SQLSTATE and hint, or this error's text if the
+    /// server sent none.
     pub fn server_message(&self) -> String {
         let source = match self {
             Self::Connect(source) | Self::Statement { source, .. } => source,
@@ -58,14 +61,14 @@ impl SqlError {
 
 fn classify_error(error: &tokio_postgres::Error) -> Option<LoginRejection> {
     let Some(code) = error.code() else {
-        // It asked for a kind of login that the agent does not know. The library hides its kinds of
-        // errors behind their texts.
+        // The server requested an authentication method that the agent does not support.
+        // tokio-postgres exposes the kind of an error only through its text.
         let asked = error.to_string().starts_with("authentication error");
         return asked.then_some(LoginRejection::Refused);
     };
     match *code {
-        // "the database system is starting up", "... is shutting down", "... is in recovery mode"; and
-        // the crash of one process, after which the server ends.
+        // `CANNOT_CONNECT_NOW` means that the server is starting up, shutting down or in recovery
+        // mode. `CRASH_SHUTDOWN` means that a process crashed, after which the server exits.
         SqlState::CANNOT_CONNECT_NOW | SqlState::CRASH_SHUTDOWN => None,
         SqlState::TOO_MANY_CONNECTIONS => Some(LoginRejection::Full),
         SqlState::ADMIN_SHUTDOWN => Some(LoginRejection::Ended),

@@ -1,15 +1,15 @@
-//! What can be found wrong with a configuration before a start, a reload or a role change needs it.
+//! Types that describe configuration and health problems, which the engine detects before they can
+//! break a start, a reload or a role change.
 
 use std::fmt;
 
 /// A setting that a standby needs to be at least as high as on its primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingRequirement {
-    /// Its name.
     pub setting: &'static str,
-    /// The value here.
+    /// The value on this instance.
     pub current: u64,
-    /// The least that the WAL demands.
+    /// The minimum value that replaying the WAL requires.
     pub required: u64,
 }
 
@@ -20,36 +20,34 @@ impl fmt::Display for SettingRequirement {
     }
 }
 
-/// Several of them, for a sentence.
+/// Formats the requirements as a comma-separated list.
 pub fn format_requirements(demands: &[SettingRequirement]) -> String {
     demands.iter().map(SettingRequirement::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether a standby replays what it receives.
+/// The state of WAL replay on a standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum WalReplayState {
-    /// It does; or the server is no standby.
+    /// Replay is running, or the server is not a standby.
     #[default]
     GoesOn,
-    /// An operator paused it.
+    /// An operator paused replay.
     Paused,
-    /// The server paused it, because these settings are too low. If replay was resumed now, the
-    /// server would shut down. It goes on only after a start with higher settings.
+    /// The server paused replay because these settings are too low, and would shut down if replay
+    /// were resumed. It must be restarted with higher settings.
     TooLow(Vec<SettingRequirement>),
 }
 
-/// A setting that waits for a restart.
+/// A changed setting that takes effect only after a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingRestartSetting {
-    /// Its name.
     pub name: String,
-    /// The value that is in force.
     pub current_value: String,
-    /// The value after a restart.
     pub value_after_restart: String,
-    /// What both count, such as `8kB`; empty: nothing.
+    /// The unit of both values, such as `8kB`, or empty if they have none.
     pub unit: String,
-    /// The restart lowers it, and standbys need it at least as high as the primary.
+    /// True if the restart lowers a setting that must be at least as high on standbys as on the
+    /// primary.
     pub lowers: bool,
 }
 
@@ -66,21 +64,24 @@ impl fmt::Display for PendingRestartSetting {
     }
 }
 
-/// The faults of a configuration, one sentence each.
+/// The problems found in a configuration, each described in one sentence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigReview {
     /// Access rules that the server refuses or never applies.
     pub access: Vec<String>,
-    /// Why clients, or some of them, could not get in if this were the primary.
+    /// Reasons why some or all clients could not log in if this instance were the primary.
     pub client_lockouts: Vec<String>,
-    /// What else a start, a reload or another instance would refuse: settings, certificates, passwords.
+    /// Other problems with settings, certificates or passwords that would break a start, a reload
+    /// or a connection from another instance.
     pub faults: Vec<String>,
-    /// The server refuses its configuration as a whole: it may read no change of it until that is
-    /// corrected.
+    /// True if the server rejects its whole configuration, so that reloads may have no effect until
+    /// it is corrected.
     pub is_config_rejected: bool,
-    /// Settings that are too low for the WAL here. A standby is started with higher ones all the same.
+    /// Settings that are too low to replay this instance's WAL. The agent starts a standby with
+    /// higher values anyway.
     pub too_low_settings: Vec<SettingRequirement>,
-    /// Settings that the agent overrides, because the server would act without the log.
+    /// Settings that the agent overrides, because they would let the server act without a decision
+    /// in the Raft log.
     pub ignored: Vec<String>,
     /// The warning about a version of PostgreSQL that is newer than the tested ones.
     pub untested: Option<String>,
@@ -99,14 +100,14 @@ impl ConfigReview {
     }
 }
 
-/// What the application would meet on an instance, one sentence each.
+/// Problems that an application would encounter on an instance, each described in one sentence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseHealth {
-    /// Why a login would fail.
+    /// Reasons why a login would fail.
     pub login_failures: Vec<String>,
-    /// Collations and extensions that this host has otherwise than the data expects.
+    /// Collations and extensions on this host that differ from what the data expects.
     pub mismatches: Vec<String>,
-    /// Databases that will refuse writes soon.
+    /// Databases that will soon refuse writes to prevent wraparound.
     pub wraparound: Vec<String>,
     /// Databases whose new sessions are read-only by default.
     pub read_only: Vec<String>,
@@ -115,8 +116,8 @@ pub struct DatabaseHealth {
 /// Why a trial login to another instance has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFault {
-    /// The other host has not answered.
+    /// True if the other host did not respond.
     pub is_silent: bool,
-    /// The error.
+    /// The error message.
     pub why: String,
 }

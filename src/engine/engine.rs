@@ -1,8 +1,8 @@
-//! The trait through which an agent changes the role of a database, and the one through which an engine
-//! reaches the server's processes. `capability` has everything that a role change does not need.
+//! Defines `Engine`, through which an agent changes a database's role, and `ServerProcess`, through
+//! which an engine reaches the server's processes. Operations that a role change does not need are
+//! in `capability`.
 //!
-//! Every operation has a deadline of its own or takes one, so that an agent is never stuck behind a hung
-//! server.
+//! Every operation has its own deadline or takes one, so that a hung server never blocks the agent.
 
 use std::io;
 use std::time::Duration;
@@ -17,60 +17,63 @@ use crate::facts::{
 };
 use crate::orders::{SourceServer, StartAs, StartCommand, SyncNames, Upstream};
 
-/// Control over the server's processes: the fencer owns them, and the agent passes the calls on.
+/// Control over the server's processes. The agent forwards these calls to the fencer, which owns
+/// the processes.
 #[async_trait]
 pub trait ServerProcess: Send + Sync {
     /// Makes the server read its settings again (SIGHUP to the postmaster).
     async fn reload(&self) -> io::Result<()>;
-    /// Ends one process of the server (SIGTERM); `pid` is what the server itself calls it. One that
-    /// is gone already is no error.
+    /// Sends SIGTERM to one server process. `pid` is in the server's PID namespace. It is not an
+    /// error if the process has already exited.
     async fn terminate(&self, pid: i32) -> io::Result<()>;
-    /// Every process whose parent is the postmaster: also those that are logging in and stand in no
-    /// list of the server's own.
+    /// Lists all children of the postmaster, including backends that are still logging in and do
+    /// not yet appear in the server's own views.
     async fn children(&self) -> io::Result<Vec<PostmasterChild>>;
 }
 
-/// A process of the server.
+/// A child process of the postmaster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostmasterChild {
-    /// What the server itself calls it.
+    /// The process id in the server's PID namespace.
     pub pid: i32,
-    /// What it calls itself.
+    /// The process title, as `ps` shows it.
     pub title: String,
 }
 
-/// The right to restart a standby while no other one does; it ends when this is dropped.
+/// A lock that lets only one standby restart at a time. Dropping it releases the lock.
 pub type StandbyRestartGuard = Box<dyn std::any::Any + Send + Sync>;
 
-/// What a role change needs of a database. Every call may be repeated.
+/// The database operations that a role change needs. Every call is safe to repeat.
 #[async_trait]
 pub trait Engine: Send + Sync {
-    /// Returns when nothing of an operation that was given up (its future dropped) can change the
-    /// disk any more. A disk that hangs makes this wait as long.
+    /// Waits until no cancelled operation (one whose future was dropped) can still change the disk.
+    /// If the disk hangs, so does this call.
     async fn wait_for_cancelled_writes(&self);
 
-    /// What lies in the data directory, and whether the programs for it are here.
+    /// Inspects the data directory, and checks that matching PostgreSQL programs are installed.
     ///
     /// # Errors
-    /// Names what is missing or cannot be read.
+    /// Identifies what is missing or unreadable.
     async fn check(&self) -> Result<DataDirInspection, DiskError>;
 
-    /// Writes role and settings to disk, syncs them, and returns the command that starts the
-    /// server. A server that is started in any other way lets no client in (protocol.md E3).
+    /// Durably writes the role and settings, and returns the command that starts the server. Under
+    /// the manual start lockout rule (E3), a server that is started in any other way admits no
+    /// clients.
     ///
     /// # Errors
-    /// When a file cannot be written or the directory is quarantined.
+    /// A file cannot be written, or the directory is quarantined.
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError>;
 
-    /// E3: makes the directory come up as a standby without an upstream. A receipt waits for this, so it
-    /// reads no WAL, unlike [`Engine::prepare_start`].
+    /// Configures the directory to start as a standby without an upstream, for the manual start
+    /// lockout rule (E3). Unlike [`Engine::prepare_start`], it reads no WAL, because a fence
+    /// acknowledgement waits for it.
     ///
     /// # Errors
-    /// As for a start.
+    /// A file cannot be written, or the directory is quarantined.
     async fn persist_detached_standby(&self) -> Result<(), DiskError>;
 
-    /// Adds to a start what the configuration here lacks for it: a standby needs some settings at least as
-    /// high as its primary's. Reads the files that [`Engine::prepare_start`] wrote.
+    /// Adjusts the start command so that a standby has the settings that must be at least as high
+    /// as its primary's. Reads the files that [`Engine::prepare_start`] wrote.
     async fn apply_standby_minimums(&self, start: &StartAs, command: StartCommand) -> StartCommand;
 
     /// Removes the record of how the server was started: an operator could repeat the start with
@@ -80,24 +83,25 @@ pub trait Engine: Send + Sync {
     /// When a file cannot be removed.
     async fn after_start(&self) -> Result<(), DiskError>;
 
-    /// Whether the server lets clients in: asked without a session of Regent's.
+    /// True if the server accepts client connections. The check uses none of Regent's own sessions.
     ///
     /// # Errors
-    /// No answer within `within`.
+    /// The server does not respond within `within`.
     async fn accepts_clients(&self, within: Duration) -> Result<bool, SqlError>;
 
-    /// The server's facts, over a connection that stays open.
+    /// Reads the server's current state over a persistent connection.
     ///
     /// # Errors
-    /// No answer within `within`, or a role that may not see what it must.
+    /// The server does not respond within `within`, or the agent's role lacks the privileges to see
+    /// the state.
     async fn observe(&self, within: Duration) -> Result<ServerObservation, SqlError>;
 
-    /// A small transaction of Regent's own that returned under the present set, and how long it
-    /// took. A warning is a failure. One that timed out goes on waiting; until it ends no other is
-    /// started.
+    /// Commits a small test transaction under the current synchronous standbys, and returns how
+    /// long it took. A warning counts as a failure. A commit that timed out keeps waiting in the
+    /// server, and no other is started until it ends.
     ///
     /// # Errors
-    /// Anything but an acknowledged commit.
+    /// Any outcome other than an acknowledged commit.
     async fn commit_canary(&self, within: Duration) -> Result<Duration, CommitError>;
 
     /// One commit that waits for the local disk, and for no standby.
@@ -106,11 +110,11 @@ pub trait Engine: Send + Sync {
     /// The commit has not returned.
     async fn commit_locally(&self, within: Duration) -> Result<(), ChangeError>;
 
-    /// Writes the epoch into the WAL, by a synchronous commit under the names that are on disk: the server
-    /// is made to read them, unless it is known to have.
+    /// Writes the epoch into the WAL with a synchronous commit. The server is first made to load
+    /// the `synchronous_standby_names` that is on disk, unless it is known to have done so.
     ///
     /// # Errors
-    /// Anything but an acknowledged commit.
+    /// Any outcome other than an acknowledged commit.
     async fn write_epoch(
         &self,
         epoch: Epoch,
@@ -118,12 +122,13 @@ pub trait Engine: Send + Sync {
         within: Duration,
     ) -> Result<Duration, ChangeError>;
 
-    /// Leaves recovery. Clients must be closed and the names set before. Its timeline will be
-    /// `timeline` or a later one: lower ones may be another instance's.
+    /// Promotes the standby. Clients must already be locked out, and `synchronous_standby_names`
+    /// must be set. The new timeline is at least `timeline`, because lower numbers may belong to
+    /// another instance.
     ///
     /// # Errors
-    /// When it is not in recovery, clients are open, it is not out in time, or `timeline` was begun
-    /// here before.
+    /// The server is not in recovery, still admits clients, does not finish in time, or has already
+    /// begun `timeline`.
     async fn promote(
         &self,
         timeline: u32,
@@ -131,41 +136,44 @@ pub trait Engine: Send + Sync {
         within: Duration,
     ) -> Result<TimelineSwitch, ChangeError>;
 
-    /// Takes the means to receive WAL away, on disk only. Enough for a server that is down.
+    /// Removes the upstream from the configuration on disk only, which is sufficient for a stopped
+    /// server.
     ///
     /// # Errors
-    /// When a file cannot be written.
+    /// A file cannot be written.
     async fn erase_upstream(&self) -> Result<(), DiskError>;
 
-    /// Takes the means away and ends the stream; returns when nothing can be received any more.
+    /// Removes the upstream and stops streaming. Returns when the standby can no longer receive
+    /// WAL.
     ///
     /// # Errors
-    /// When that is not certain in time; what is on disk stays erased.
+    /// That cannot be confirmed in time. The upstream stays removed on disk.
     async fn detach(
         &self,
         server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError>;
 
-    /// Replays all that was received, without regard for queries, and says how far that reaches.
+    /// Replays all received WAL, regardless of running queries, and returns the final position.
     ///
     /// # Errors
-    /// When the server still has an upstream, or is not done in time.
+    /// The server still has an upstream, or does not finish in time.
     async fn finish_replay(
         &self,
         server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Position, ChangeError>;
 
-    /// Prepares [`Self::may_follow`] for these instances, and for no other. Without `begins` it only gives up
-    /// the others. It does not wait, and nothing rests on it.
+    /// Logs in to the given instances in advance to speed up [`Self::may_follow`], and drops such
+    /// logins to any others. If `begins` is false, it starts no new login. This is only an
+    /// optimization, and does not block.
     fn expect_upstreams(&self, _sources: &[SourceServer], _begins: bool) {}
 
-    /// D16: whether `upstream` has all WAL of this running standby, or is its upstream already. A stream from
-    /// another instance ends first.
+    /// True if `upstream` has all of this running standby's WAL or is already its upstream, as the
+    /// timeline divergence rule (D16) requires. Any stream from another instance is stopped first.
     ///
     /// # Errors
-    /// When one of the two servers does not answer, or `upstream` is a standby that has less so far.
+    /// Either server does not respond, or `upstream` is a standby that is still behind.
     async fn may_follow(
         &self,
         upstream: &Upstream,
@@ -173,29 +181,30 @@ pub trait Engine: Send + Sync {
         within: Duration,
     ) -> Result<bool, ChangeError>;
 
-    /// Follows `upstream` from now on. [`Self::may_follow`] comes first.
+    /// Starts to stream from `upstream`. Call [`Self::may_follow`] first.
     ///
     /// # Errors
-    /// When a file cannot be written or the server not be told.
+    /// A file cannot be written, or the server cannot be reloaded.
     async fn follow(
         &self,
         upstream: &Upstream,
         server: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
 
-    /// Opens the sessions that a change of roles needs and that are not open: clients may take all other
-    /// connections. Costs nothing where all are.
+    /// Opens any missing session that a role change needs, because clients may later take all free
+    /// connections. Does nothing if all are open.
     ///
     /// # Errors
-    /// When the server refuses one.
+    /// The server refuses a session.
     async fn ensure_sessions(&self, within: Duration) -> Result<(), SqlError>;
 
-    /// Puts a set in force and returns once no other can acknowledge a commit and a transaction
-    /// begun after that has returned (on a standby: once they are on disk, and the server was told
-    /// to read them; [`Engine::write_epoch`] sees that it did).
+    /// Sets `synchronous_standby_names`. On a primary, it returns once no previous set can
+    /// acknowledge a commit and a later transaction has completed. On a standby, it returns once
+    /// the setting is on disk and a reload was requested, and [`Engine::write_epoch`] later
+    /// verifies the reload.
     ///
     /// # Errors
-    /// When that is not certain in time; what is on disk stays.
+    /// The change cannot be confirmed in time. The setting stays on disk.
     async fn set_sync_names(
         &self,
         names: &SyncNames,
@@ -203,10 +212,11 @@ pub trait Engine: Send + Sync {
         within: Duration,
     ) -> Result<Duration, ChangeError>;
 
-    /// Lets clients in, those of `refused` roles and databases left out, and returns once that is so.
+    /// Admits clients, except for the roles and databases in `refused`, and waits until that is in
+    /// effect.
     ///
     /// # Errors
-    /// When that is not so in time.
+    /// The change does not take effect in time.
     async fn open_clients(
         &self,
         refused: &[SyncCommitOverride],
@@ -214,43 +224,44 @@ pub trait Engine: Send + Sync {
         within: Duration,
     ) -> Result<(), ChangeError>;
 
-    /// On a standby that must not be read: lets clients log in, and has the server refuse what they ask, and
-    /// returns once that is so.
+    /// Lets clients log in to a standby that must not be read, but makes the server refuse their
+    /// queries. Waits until that is in effect.
     ///
     /// # Errors
-    /// When that is not so in time.
+    /// The change does not take effect in time.
     async fn allow_logins_only(
         &self,
         server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
 
-    /// Keeps clients out, ends their sessions, and returns once that is so.
+    /// Rejects new client connections, terminates existing client sessions, and waits until both
+    /// are done.
     ///
     /// # Errors
-    /// When that is not so in time.
+    /// The change does not take effect in time.
     async fn close_clients(
         &self,
         server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
 
-    /// Writes a checkpoint; before a planned stop, and at the source of a rewind.
+    /// Runs a checkpoint. Used before a planned stop, and on the source of a rewind.
     ///
     /// # Errors
-    /// When it is not done within `within`.
+    /// The checkpoint does not finish within `within`.
     async fn checkpoint(&self, within: Duration) -> Result<(), SqlError>;
 
-    /// Whether the server on this directory was stopped in order as a primary, and where its WAL
-    /// ends then. Only for a server that is down.
+    /// Returns the end of the WAL if the server was shut down cleanly as a primary, and `None`
+    /// otherwise. The server must be stopped.
     ///
     /// # Errors
-    /// When the control file or the WAL cannot be read.
+    /// The control file or the WAL cannot be read.
     async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError>;
 
-    /// How far the WAL on this directory reaches. Only for a server that is down.
+    /// Returns the end of the WAL in the data directory. The server must be stopped.
     ///
     /// # Errors
-    /// When the control file or the WAL cannot be read.
+    /// The control file or the WAL cannot be read.
     async fn wal_end(&self) -> Result<CleanStop, DiskError>;
 }

@@ -1,4 +1,5 @@
-//! Why an operation failed; one enum for each family. No text here holds a connection string.
+//! The engine's errors, with one enum for each family of operations. No message contains a
+//! connection string.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,26 +7,24 @@ use std::time::Duration;
 
 use regent_core::role::Lsn;
 
-/// A data directory, its files, the server's programs.
+/// An error that concerns the data directory, its files or the PostgreSQL programs.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// A file could not be read or written.
     #[error("cannot {what} {}", path.display())]
     Io {
-        /// What was tried.
+        /// The action that failed.
         what: &'static str,
-        /// On which file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// A standby runs on the directory that the agent did not start.
+    /// A standby that the agent did not start is running on the data directory.
     #[error(
         "PostgreSQL (pid {0}) was started without Regent and may still be replicating; stop it"
     )]
     ForeignStandby(i32),
-    /// Another program listens where the agent logs in.
+    /// Another server is listening on the port to which the agent connects.
     #[error(
         "postgres.port: another server already uses port {0} on 127.0.0.1, where the agent \
          connects; give this instance its own port"
@@ -37,12 +36,11 @@ pub enum DiskError {
         places.join(", ")
     )]
     NoProgram {
-        /// Its name.
         program: String,
-        /// Where it was looked for.
+        /// The directories that were searched.
         places: Vec<String>,
     },
-    /// The programs are of a version that Regent does not know.
+    /// The programs have an unsupported or unrecognized version.
     #[error("version {0:?} is not supported; Regent needs PostgreSQL 13 or newer")]
     Version(String),
     /// The programs are newer than the tested versions, and the configuration does not allow them.
@@ -54,12 +52,12 @@ pub enum DiskError {
         regent_core::spec::TESTED_POSTGRES.end()
     )]
     Untested {
-        /// Their major version.
+        /// The programs' major version.
         version: u32,
-        /// Where they are.
+        /// The directory that contains the programs.
         bin: PathBuf,
     },
-    /// The data directory and the programs do not fit together.
+    /// The data directory and the programs have different major versions.
     #[error("the data directory is from PostgreSQL {data}, but the programs in {} are version \
         {programs}; install the data directory's version, or set postgres.bin_dir \
         to its programs", bin.display())]
@@ -71,56 +69,55 @@ pub enum DiskError {
         /// Where the programs are.
         bin: PathBuf,
     },
-    /// A user to run as does not exist.
+    /// The operating system user that should run PostgreSQL does not exist.
     #[error("operating system user {0:?} does not exist")]
     NoUser(String),
-    /// A file does not have the form it must have.
+    /// A file cannot be parsed.
     #[error("cannot parse {what} in {}", path.display())]
     Unreadable {
-        /// What was looked for.
+        /// The item that could not be parsed.
         what: String,
-        /// In which file.
         path: PathBuf,
     },
-    /// A start as a primary was asked for, and the directory has not left recovery.
+    /// A start as a primary was requested, but the data directory has not been promoted.
     #[error("this instance has not completed a promotion, so it can only start as a standby")]
     NotPromoted,
-    /// A promotion was begun here before, and its number may not be taken twice.
+    /// An earlier promotion of this instance already created this timeline, and a timeline number
+    /// must not be reused.
     #[error(
         "an earlier promotion of this instance already created timeline {0}; the coordinators \
          must order a new promotion"
     )]
     TimelineMade(u32),
-    /// The timeline to begin is so high that no instance can have come near it: a report was wrong.
+    /// The requested timeline is implausibly high, which means that some instance reported a wrong
+    /// number.
     #[error(
         "refusing to promote this instance onto timeline {least}: that number is implausibly far \
          ahead of its current timeline {own}"
     )]
     TimelineFar {
-        /// The newest one here.
+        /// This instance's newest timeline.
         own: u32,
-        /// The one to begin.
+        /// The timeline that the promotion was asked to create.
         least: u32,
     },
     /// A program failed.
     #[error("{program} failed ({status}): {last_lines}")]
     Program {
-        /// Its name.
         program: String,
-        /// How it ended.
+        /// The program's exit status.
         status: String,
-        /// The end of what it said.
+        /// The last lines of the program's output.
         last_lines: String,
     },
     /// A program did not end in time.
     #[error("{program} did not finish within {after:?}")]
     ProgramTimedOut {
-        /// Its name.
         program: String,
-        /// The limit.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// A rewind was interrupted here: only a clone may follow.
+    /// An interrupted rewind left the data directory unusable, so the instance must be cloned.
     #[error(
         "an interrupted {0} left the data directory unusable; the instance must be cloned again"
     )]
@@ -131,15 +128,15 @@ pub enum DiskError {
         .0.display()
     )]
     NotAdopted(PathBuf),
-    /// A setting of the caller makes no sense.
+    /// A configuration value is invalid.
     #[error("{0}")]
     Setting(String),
 }
 
-/// A connection to the server and a question to it.
+/// An error while connecting to a server or running a query.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
-    /// A host of an outside primary has failed a question.
+    /// A request to a host of an external primary (one that Regent does not manage) failed.
     #[error("request to the source server failed: {0}")]
     Source(std::io::Error),
     /// No session could be opened.
@@ -148,13 +145,12 @@ pub enum SqlError {
     /// A statement failed.
     #[error("cannot {what}")]
     Statement {
-        /// What was tried.
+        /// The action that failed.
         what: &'static str,
-        /// Why not.
         #[source]
         source: tokio_postgres::Error,
     },
-    /// No answer in time.
+    /// The server did not respond in time.
     #[error("timed out while trying to {0}")]
     TimedOut(&'static str),
     /// The server hides values from the agent's role: it lacks `pg_monitor`.
@@ -171,7 +167,7 @@ pub enum SqlError {
         .0.display()
     )]
     OtherServer(PathBuf),
-    /// The server answers, and the agent has no password to log in with.
+    /// The server responds, but the agent cannot read its password.
     #[error("PostgreSQL is responding, but the agent cannot read its password to log in")]
     NoPassword(#[source] DiskError),
     /// The password or another file could not be read.
@@ -187,21 +183,22 @@ pub enum CommitError {
     Warned {
         /// SQLSTATE.
         code: String,
-        /// The server's words.
+        /// The text of the server's warning.
         message: String,
     },
-    /// It did not return in time; it goes on waiting.
+    /// The commit did not return in time, and is still waiting in the server.
     #[error("the commit did not complete in time")]
     TimedOut,
-    /// An earlier one still waits, and no second one is started.
+    /// An earlier commit is still waiting, so no new one was started.
     #[error("an earlier commit by the agent is still waiting, so no new commit was started")]
     StillWaiting,
-    /// It failed.
+    /// The connection or the statement failed.
     #[error(transparent)]
     Sql(#[from] SqlError),
 }
 
-/// A change of a running server: promote, detach, follow, names, clients, slots.
+/// An error while changing a running server: promoting, detaching or following, or changing
+/// synchronous standbys, client access or slots.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// A file could not be written.
@@ -216,7 +213,7 @@ pub enum ChangeError {
     /// The server could not be reloaded, or one of its processes not be ended.
     #[error("cannot send a signal to PostgreSQL")]
     Signal(#[source] io::Error),
-    /// It did not happen in time. What is on disk stays.
+    /// The change did not take effect in time. Anything already written to disk remains.
     #[error("timed out waiting for {0}")]
     TimedOut(&'static str),
     /// The server is not in recovery.
@@ -225,17 +222,17 @@ pub enum ChangeError {
     /// The server is in recovery.
     #[error("the server is in recovery")]
     InRecovery,
-    /// Clients could get in before the epoch is written.
+    /// The promotion was refused, because clients could log in before the epoch is written.
     #[error(
         "cannot promote this instance yet: Regent must block client logins during a promotion, \
          and they are still allowed"
     )]
     ClientsOpen,
-    /// The server has paused replay, and would end if that was resumed: it must be started again, with
-    /// higher settings.
+    /// The server paused replay because some settings are too low, and would exit if it were
+    /// resumed. It must be restarted with higher settings.
     #[error("WAL replay cannot continue until PostgreSQL is restarted with higher settings: {0}")]
     SettingsTooLow(String),
-    /// The next upstream did not say which WAL it has.
+    /// The timeline history of the new upstream could not be retrieved.
     #[error("cannot get the timeline history from the upstream server: {0}")]
     Upstream(io::Error),
     /// The server has ended its replay before the end of the WAL on its disk.
@@ -260,10 +257,10 @@ pub enum ChangeError {
     NotDetached,
 }
 
-/// Init, adoption, rewind and clone.
+/// An error while initializing, adopting, rewinding or cloning a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
-    /// Files or programs.
+    /// A file operation or a program failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The directory is not empty.
@@ -274,41 +271,41 @@ pub enum RebuildError {
     NotOurs {
         /// The data directory.
         dir: PathBuf,
-        /// What is there, and what an operator can do.
+        /// What the directory contains, and what an operator can do about it.
         why: String,
     },
-    /// A server runs on it, or seems to.
+    /// A server appears to be running on the data directory.
     #[error("{} may be in use by process {pid}, according to postmaster.pid", path.display())]
     InUse {
         /// The data directory.
         path: PathBuf,
-        /// What `postmaster.pid` names.
+        /// The process id in `postmaster.pid`.
         pid: i32,
     },
-    /// It may not be adopted as it is.
+    /// The cluster cannot be adopted, for the listed reasons.
     #[error("{}", .0.join("; "))]
     CannotAdopt(Vec<String>),
-    /// No rewind is possible: neither hint bits are logged nor do pages have checksums, or the
-    /// histories share nothing.
+    /// `pg_rewind` cannot be used, because neither `wal_log_hints` nor data checksums are enabled,
+    /// or the timelines have no common ancestor.
     #[error("pg_rewind cannot be used: {0}; the instance must be cloned instead")]
     CannotRewind(String),
-    /// A disk has no room for the copy.
+    /// A disk has too little free space for the clone.
     #[error(
         "not enough disk space in {}: the clone needs {needs_mib} MiB and {free_mib} MiB are \
          free. Even without the old data, {lacks_mib} MiB more are needed; free up space or use a \
          larger disk", dir.display()
     )]
     InsufficientSpace {
-        /// A directory on that disk.
+        /// A directory on the disk that is too full.
         dir: PathBuf,
-        /// What the copy needs there.
+        /// Space that the clone needs on that disk.
         needs_mib: u64,
-        /// What is free.
         free_mib: u64,
-        /// What is missing.
+        /// Space that would still be missing after deleting the old data.
         lacks_mib: u64,
     },
-    /// The copy fits only if the old one goes first, and that may be the last one beside the source.
+    /// The clone fits only if the old data is deleted first, and that may be the only copy besides
+    /// the source.
     #[error(
         "the clone needs {needs_mib} MiB, but only {free_mib} MiB are free. This instance's \
          existing data in {} would have to be deleted first, and no other standby has the data; \
@@ -317,34 +314,34 @@ pub enum RebuildError {
     LastCopy {
         /// The data directory.
         dir: PathBuf,
-        /// What the copy needs.
+        /// Space that the clone needs.
         needs_mib: u64,
-        /// What is free.
         free_mib: u64,
     },
-    /// A tablespace of the source has no place on this host.
+    /// A tablespace of the source has no directory on this host.
     #[error(
         "tablespace {space} has no directory on this host: create {}, or specify another \
          directory in postgres.tablespaces", dir.display()
     )]
     NoPlace {
-        /// Its name.
+        /// The name of the tablespace.
         space: String,
         /// The directory that is missing.
         dir: PathBuf,
     },
-    /// No byte came for too long.
+    /// The clone received no data for too long.
     #[error(
         "the clone was aborted because it made no progress for {after:?} after copying {} MiB",
         bytes >> 20
     )]
     Stalled {
-        /// What had come.
+        /// Number of bytes copied before the stall.
         bytes: u64,
-        /// For how long nothing came.
+        /// How long no data arrived.
         after: Duration,
     },
-    /// The primary could not be moved out of the segment of its fork (D16).
+    /// The primary could not be made to leave the WAL segment in which its timeline began, which
+    /// the timeline divergence rule (D16) requires.
     #[error("cannot make the primary switch to a new WAL segment")]
     NoNewSegment(#[source] io::Error),
     /// The source did not answer.

@@ -1,4 +1,4 @@
-//! What an engine reports about a data directory and a running server.
+//! Types in which an engine reports the state of a data directory and of a running server.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,17 +9,17 @@ pub use regent_core::agent::{
 };
 use regent_core::role::{Lsn, Position};
 
-/// A fresh login that succeeded.
+/// The result of a successful test login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SuccessfulLogin {
-    /// How long it took, with a first answer.
+    /// Time to log in and receive the first query result.
     pub took: Duration,
-    /// New sessions may not write unless they ask for it (`default_transaction_read_only`).
+    /// True if new sessions are read-only by default (`default_transaction_read_only`).
     pub read_only: bool,
 }
 
-/// Which copy of the data this is; new at each clone and rewind. Positions of two generations are
-/// not compared (protocol.md B).
+/// Identifies one copy of the data, and changes with every clone and rewind. WAL positions from
+/// different generations are never compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct GenerationId(pub u64);
 
@@ -29,57 +29,56 @@ impl fmt::Display for GenerationId {
     }
 }
 
-/// How far a copy has come.
+/// The progress of a clone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopiedBytes {
-    /// Bytes that are here.
+    /// Number of bytes copied so far.
     pub bytes: u64,
-    /// Bytes of the source when the copy began; 0: not known.
+    /// Size of the source in bytes when the clone began, or 0 if unknown.
     pub total: u64,
 }
 
-/// What lies in the data directory.
+/// What an inspection found in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDirInspection {
-    /// Nothing: init or clone.
+    /// The directory is empty, and must be initialized or cloned.
     Empty,
     /// A cluster that can be started.
     Cluster(Box<Cluster>),
-    /// A rewind was interrupted: part old, part new. Only a clone helps.
+    /// An interrupted rewind left a mix of old and new files, so the instance must be cloned.
     Quarantined {
-        /// What was under way.
+        /// The operation that was interrupted.
         interrupted: String,
     },
-    /// Another cluster than the one this service is.
+    /// The directory contains a different PostgreSQL cluster than this service's.
     Foreign {
-        /// Its system identifier.
+        /// The system identifier in the directory.
         found: u64,
-        /// The one that was expected.
+        /// The service's system identifier.
         expected: u64,
     },
     /// The directory belongs to another user, or others may read it.
     Unsafe {
-        /// What is wrong, for a person.
+        /// A human-readable description of the problem.
         why: String,
     },
 }
 
-/// A cluster on disk, from its control file.
+/// A PostgreSQL cluster on disk, as described by its control file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// Names the cluster; the same on all its instances.
+    /// Identifies the cluster, and is the same on all its instances.
     pub system_identifier: u64,
     /// Major version, 13 to 18.
     pub version: u32,
-    /// How it was left.
     pub state: ClusterState,
     /// Timeline of the last checkpoint.
     pub timeline: u32,
     /// Where the last checkpoint record begins.
     pub checkpoint: Lsn,
-    /// Where recovery from it begins.
+    /// The redo location of the last checkpoint.
     pub redo: Lsn,
-    /// A standby is consistent from here on; 0 on a primary.
+    /// The LSN at which a standby becomes consistent. It is 0 on a primary.
     pub min_recovery_end: Lsn,
     /// Timeline of `min_recovery_end`.
     pub min_recovery_timeline: u32,
@@ -87,33 +86,34 @@ pub struct Cluster {
     pub can_rewind: bool,
     /// Size of a WAL segment, bytes.
     pub segment_bytes: u64,
-    /// Which copy of the data this is; none before Regent managed it.
+    /// Identifies this copy of the data. `None` if Regent has not managed it yet.
     pub generation: Option<GenerationId>,
-    /// The process that `postmaster.pid` names, as seen inside its own namespace. It may be dead.
+    /// The process id in `postmaster.pid`, in the server's PID namespace. The process may be dead.
     pub pid_file: Option<i32>,
     /// Whether `standby.signal` is there.
     pub standby_signal: bool,
 }
 
 impl Cluster {
-    /// Whether only a promotion makes it a primary. D17: PostgreSQL removes `standby.signal` before the new
-    /// timeline begins, so the control file counts too.
+    /// True if only a promotion can make this cluster a primary. Under the interrupted promotion
+    /// rule (D17), the control file counts too, because PostgreSQL removes `standby.signal` before
+    /// the new timeline begins.
     pub fn is_standby(&self) -> bool {
         self.standby_signal || self.state.is_in_recovery()
     }
 
-    /// The newest timeline that the control file names. A standby's WAL can be on a newer one.
+    /// Returns the newest timeline in the control file. A standby's WAL can be on a newer one.
     pub fn known_timeline(&self) -> u32 {
         self.timeline.max(self.min_recovery_timeline)
     }
 }
 
-/// The control file's word for how the server was left.
+/// The cluster state recorded in the control file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// Stopped in order, as a primary.
+    /// Shut down cleanly as a primary.
     ShutDown,
-    /// Stopped in order, as a standby.
+    /// Shut down cleanly as a standby.
     ShutDownInRecovery,
     /// Running as a primary, or it crashed as one.
     InProduction,
@@ -124,54 +124,55 @@ pub enum ClusterState {
 }
 
 impl ClusterState {
-    /// Whether the server ran as a standby last.
+    /// True if the server last ran as a standby.
     pub fn is_in_recovery(self) -> bool {
         matches!(self, Self::InArchiveRecovery | Self::ShutDownInRecovery)
     }
 
-    /// Whether the server was stopped in order.
+    /// True if the server was shut down cleanly.
     pub fn is_shut_down(self) -> bool {
         matches!(self, Self::ShutDown | Self::ShutDownInRecovery)
     }
 }
 
-/// An orderly stop of a primary.
+/// The end of a stopped server's WAL, normally after the clean shutdown of a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanStop {
-    /// E of protocol.md D: the end of the shutdown record.
+    /// The LSN at which the last record ends. After a clean shutdown, that record is the shutdown
+    /// checkpoint.
     pub end: Lsn,
-    /// Its timeline.
+    /// The timeline of the last record.
     pub timeline: u32,
 }
 
-/// A running server, as its monitoring connection saw it.
+/// The state of a running server, read over the monitoring connection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServerObservation {
     /// Whether it is a standby.
     pub in_recovery: bool,
-    /// Flushed end, with the epoch that the WAL carries as far as it is replayed.
+    /// The end of the flushed WAL, with the newest epoch that has been replayed.
     pub position: Position,
-    /// End of the WAL that is replayed; a primary's own end.
+    /// The end of the replayed WAL, or the end of the WAL on a primary.
     pub replayed: Lsn,
     /// The same on all instances of a cluster.
     pub system_identifier: u64,
-    /// A standby's stream.
+    /// The WAL receiver, if this is a standby that has one.
     pub receiver: Option<WalReceiverProcess>,
-    /// Streams to others.
+    /// The server's WAL senders.
     pub senders: Vec<WalSenderProcess>,
     /// Replication slots.
     pub slots: Vec<ReplicationSlotStatus>,
-    /// `synchronous_standby_names` as a new session has them.
+    /// The value of `synchronous_standby_names` that a new session gets.
     pub sync_names: String,
-    /// `synchronous_commit` as the agent's own session has it.
+    /// The value of `synchronous_commit` in the agent's session.
     pub sync_commit: String,
-    /// A file of the server has lowered that setting for all sessions.
+    /// True if a configuration file lowers `synchronous_commit` for all sessions.
     pub lowers_commits: bool,
-    /// What lowers `synchronous_commit` for a role or a database.
+    /// Role and database settings that lower `synchronous_commit`.
     pub overrides: Vec<SyncCommitOverride>,
-    /// Sessions of clients, Regent's own left out.
+    /// Number of client sessions, excluding Regent's own.
     pub client_count: u32,
-    /// Whether replay is paused, or is asked to.
+    /// True if replay is paused, or a pause has been requested.
     pub replay_paused: bool,
     /// Free bytes of the file system that the data is on.
     pub disk_free_bytes: u64,
@@ -184,44 +185,44 @@ impl ServerObservation {
     }
 }
 
-/// A standby's stream.
+/// A standby's WAL receiver process.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WalReceiverProcess {
-    /// Process, as the server numbers it.
+    /// The process id in the server's PID namespace.
     pub pid: i32,
     /// `streaming`, `waiting`, ...
     pub status: String,
-    /// Where it streams from.
+    /// The upstream's host.
     pub host: String,
-    /// Its port.
+    /// The upstream's port.
     pub port: u16,
-    /// Age of the last message from the sender. A dead host sends no end of the connection, so a
-    /// receiver is a sign of life only while this is small.
+    /// Age of the last message from the sender. A dead host does not close the connection, so a
+    /// receiver shows that the upstream is alive only while this age is small.
     pub last_message_age: Option<Duration>,
-    /// Timeline of what it received.
+    /// Timeline of the received WAL.
     pub timeline: u32,
     /// Where the sender's WAL ended at its last message.
     pub head: Option<Lsn>,
 }
 
-/// A stream to another instance.
+/// A WAL sender process that streams to another server.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WalSenderProcess {
-    /// Process, as the server numbers it.
+    /// The process id in the server's PID namespace.
     pub pid: i32,
-    /// Role that it logged in as.
+    /// The database role with which the receiver logged in.
     pub user: String,
-    /// Name under which the other replicates.
+    /// The receiver's `application_name`.
     pub name: String,
     /// The replication slot that the stream holds.
     pub slot: Option<String>,
-    /// Its address; none over a socket.
+    /// The receiver's address, or `None` for a Unix socket.
     pub address: Option<String>,
     /// `streaming`, `catchup`, `backup`, ...
     pub state: String,
     /// `async`, `quorum`, `sync`, `potential`.
     pub sync_state: String,
-    /// What the other has flushed; none before its first answer.
+    /// The LSN that the receiver has flushed, or `None` before its first reply.
     pub flushed: Option<Lsn>,
     /// Age of the stream.
     pub age: Duration,
@@ -230,29 +231,28 @@ pub struct WalSenderProcess {
 /// A replication slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicationSlotStatus {
-    /// Its name at the server.
     pub name: String,
     /// Whether a client or a standby uses it now.
     pub active: bool,
-    /// WAL kept for it; none when it has reserved nothing yet or lost what it needs.
+    /// Amount of WAL that the slot retains. `None` if it has not reserved any yet, or has lost
+    /// required WAL.
     pub retained_bytes: Option<u64>,
 }
 
-/// A finished promotion.
+/// The timeline switch of a completed promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimelineSwitch {
     /// The new timeline.
     pub timeline: u32,
-    /// Where it leaves the old one.
+    /// The LSN at which the new timeline branches from the old one.
     pub at: Lsn,
 }
 
 /// One ancestor in a timeline history: `timeline` ended at `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryEntry {
-    /// An ancestor.
     pub timeline: u32,
-    /// Where its successor leaves it.
+    /// The LSN at which the next timeline branches from this one.
     pub end: Lsn,
 }
 
@@ -261,38 +261,38 @@ pub struct HistoryEntry {
 pub struct HistoryFile {
     /// The timeline whose ancestors it lists.
     pub timeline: u32,
-    /// Its text, as the server wrote it.
+    /// The file's content, as the server wrote it.
     pub text: String,
 }
 
-/// What another instance writes, asked of it while it is a primary.
+/// The timeline and available WAL of another instance that is running as a primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceTimeline {
     /// The same on all instances of a cluster.
     pub system_identifier: u64,
-    /// Its timeline and the history of that.
+    /// The source's current timeline and its history.
     pub history: HistoryFile,
-    /// The oldest WAL segment it still has, without its timeline.
+    /// The name of the oldest WAL segment that the source still has, without the timeline prefix.
     pub oldest_segment: String,
 }
 
-/// How this directory relates to another instance's line.
+/// How the local data directory relates to another instance's timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimelineRelation {
-    /// It can follow as it is.
+    /// The local data can follow the source unchanged.
     Follows,
-    /// It has WAL that the other does not have.
+    /// The local data has WAL that the source does not have.
     Diverged,
-    /// It could follow, but the other has removed the WAL from there on.
+    /// The local data could follow the source, but the source has removed the WAL that it needs.
     WalGone {
-        /// Where this one's WAL ends.
+        /// The end of the local WAL.
         from: Lsn,
     },
-    /// It is no copy of the other at all.
+    /// The local data belongs to a different PostgreSQL cluster.
     OtherCluster {
-        /// System identifier here.
+        /// The local system identifier.
         found: u64,
-        /// The other's.
+        /// The source's system identifier.
         expected: u64,
     },
 }
@@ -300,15 +300,15 @@ pub enum TimelineRelation {
 /// Transactions that a rewind throws away.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LostTransactions {
-    /// How many there are.
+    /// Number of discarded transactions.
     pub count: u64,
-    /// The first of them, at most 1000.
+    /// The first discarded transactions, at most 1000.
     pub listed: Vec<LostTransaction>,
-    /// From where this instance's WAL differs.
+    /// The LSN at which this instance's WAL diverges.
     pub from: Lsn,
-    /// Up to where it reaches.
+    /// The end of this instance's WAL.
     pub to: Lsn,
-    /// Where a copy of that WAL lies.
+    /// The location of the saved copy of the discarded WAL.
     pub kept_in: Option<PathBuf>,
     /// Whether the copy was cut short by its size limit, or WAL that is gone could not be counted.
     pub cut_short: bool,

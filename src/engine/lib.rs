@@ -1,20 +1,20 @@
-//! regent-engine: what an agent can do to a database; the trait, and PostgreSQL behind it.
+//! regent-engine: the operations that an agent can perform on a database, as traits, and their
+//! implementation for PostgreSQL.
 //!
-//! An engine never starts, stops or signals the server: the fencer owns the process. The engine
-//! returns a [`StartCommand`]. To reload the server or to end one of its processes, the engine asks
-//! the [`ServerProcess`] that its caller passes in. The engine decides nothing either: the agent
-//! orders when to promote, which upstream to follow and which names to set. All SQL is in
-//! `postgres`.
+//! An engine never starts, stops or signals the server, because the fencer owns the process. It
+//! returns a [`StartCommand`] instead, and reloads the server or terminates its processes through
+//! the caller's [`ServerProcess`]. An engine also makes no decisions: the agent decides when to
+//! promote, which upstream to follow and which standbys are synchronous. All SQL is in `postgres`.
 //!
-//! | file | what it has |
+//! | module | contents |
 //! |---|---|
 //! | `engine` | the trait [`Engine`], for role changes, and [`ServerProcess`] |
-//! | `capability` | a trait each: probes, settings, slots, rebuilds, archive, staging, sites, comparisons |
+//! | `capability` | one trait each for probes, settings, slots, rebuilds, archiving, staging, sites and comparisons |
 //! | `facts` | what an engine reports |
-//! | `checks` | what it finds wrong before that does harm |
-//! | `orders` | what an engine is told: roles, upstreams, names of the synchronous set |
+//! | `checks` | configuration and health problems that an engine detects in advance |
+//! | `orders` | inputs to an engine: roles, upstreams and synchronous standby names |
 //! | `error` | one enum for each family of operations |
-//! | `answer` | which errors prove that a server lives |
+//! | `answer` | which errors prove that a server is alive |
 //! | `procfs` | where the server's processes are looked up |
 //! | `postgres` | the implementation for PostgreSQL 13 to 18 |
 
@@ -57,5 +57,6 @@ pub use orders::{
 };
 pub use resource_exhaustion::is_local_resource_error;
 
-/// Begins the answer of [`SiteSession::differs`] if the schemas of two sites differ.
+/// Prefix of the result of [`SiteSession::schema_differences`] when the two halves of an
+/// active-active pair have different schemas.
 pub const SCHEMAS_DIFFER: &str = "the schemas differ";

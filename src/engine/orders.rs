@@ -1,4 +1,5 @@
-//! The orders to an engine: role, upstream, and the standbys that a commit waits for.
+//! The inputs that an agent gives to an engine: the role, the upstream, and the synchronous
+//! standbys that commits wait for.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -8,25 +9,27 @@ use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::spec::Parameters;
 use serde::{Deserialize, Serialize};
 
-/// Longest name that the server keeps whole; it cuts longer application names silently, and a cut
-/// name would match nothing, or another instance.
+/// Maximum length of an `application_name`. PostgreSQL silently truncates longer names, and a
+/// truncated name would match no instance, or the wrong one.
 const MAX_MEMBER_BYTES: usize = 63;
 
-/// The name that no instance has: a set of it lets no commit through (protocol.md D).
+/// A reserved name that no instance has. When it is the only synchronous standby, every commit
+/// waits.
 pub(crate) const NOBODY: &str = "regent_nobody";
 
-/// The name under which an instance replicates (D18).
+/// The `application_name` under which an instance replicates. See the replication stream identity
+/// rule (D18).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberName {
     stream: String,
-    /// The instance's own name, which names its slot.
+    /// The instance's name, from which its slot name is derived.
     instance: String,
 }
 
-/// The beginning of [`MemberName::relayed`].
+/// Prefix of the names that [`MemberName::relayed`] returns.
 pub(crate) const RELAYED_PREFIX: &str = "regent:relayed:";
 
-/// Why a text cannot name a member of a synchronous set.
+/// The error for a string that is not valid as a name in `synchronous_standby_names`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a valid instance name: use 1 to {MAX_MEMBER_BYTES} characters from a-z, A-Z, \
@@ -35,10 +38,10 @@ pub(crate) const RELAYED_PREFIX: &str = "regent:relayed:";
 pub struct NotAMemberName(pub String);
 
 impl MemberName {
-    /// Checks `text` and makes it a name.
+    /// Validates `text` as a replication name.
     ///
     /// # Errors
-    /// When it is too long for the server, or has a character that would need quoting.
+    /// The name is empty, reserved or too long, or has a character that would need quoting.
     pub fn parse(text: &str) -> Result<Self, NotAMemberName> {
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:".contains(c);
         let fits = !text.is_empty() && text.len() <= MAX_MEMBER_BYTES;
@@ -49,25 +52,26 @@ impl MemberName {
         }
     }
 
-    /// The same name, for an instance that is called otherwise than its stream.
+    /// Sets the instance name, for an instance whose name differs from that of its stream.
     #[must_use]
     pub fn with_instance(self, instance: &str) -> Self {
         Self { instance: instance.to_owned(), ..self }
     }
 
-    /// D20: the name of a stream from a relay. No sync set has a name with two colons.
+    /// Returns the name of a stream from another standby. Under the cascading replication rule
+    /// (D20) it must not acknowledge commits, so it has two colons, which no synchronous standby's
+    /// name has.
     pub fn relayed(instance: &str) -> Self {
         let prefix = if leaves_out(Mutant::RelayedName) { "" } else { RELAYED_PREFIX };
         let stream = format!("{prefix}{instance}").chars().take(MAX_MEMBER_BYTES).collect();
         Self { stream, instance: instance.to_owned() }
     }
 
-    /// The text itself.
+    /// Returns the stream's `application_name`.
     pub fn as_str(&self) -> &str {
         &self.stream
     }
 
-    /// The instance's own name.
     pub fn instance(&self) -> &str {
         &self.instance
     }
@@ -79,10 +83,10 @@ impl fmt::Display for MemberName {
     }
 }
 
-/// Whose acknowledgements a commit waits for.
+/// The value of `synchronous_standby_names`: the standbys whose acknowledgement a commit waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncNames {
-    /// Every commit returns at once, and no standby protects it. In the log this set is (∅, 0).
+    /// Commits wait for no standby. The Raft log records this as an empty set with `k` = 0.
     Unprotected,
     /// Every commit waits, because no standby can acknowledge it. Standbys run with this, and so
     /// does a primary between two sets.
@@ -97,7 +101,7 @@ pub enum SyncNames {
 }
 
 impl SyncNames {
-    /// As the server shows them.
+    /// Returns the value as PostgreSQL shows it.
     pub fn setting(&self) -> String {
         names_text(self)
     }
@@ -112,7 +116,8 @@ pub struct Upstream {
     pub port: u16,
     /// The name under which this instance replicates.
     pub me: MemberName,
-    /// The slot at the upstream that keeps WAL for this instance, by the instance's name.
+    /// This instance's name, if it uses a replication slot on the upstream. The slot's name is
+    /// derived from it.
     pub slot: Option<String>,
 }
 
@@ -125,26 +130,26 @@ pub struct SourceServer {
     pub port: u16,
 }
 
-/// A primary that Regent does not manage, as one instance reaches it (protocol.md O).
+/// The connection details of an external primary, which Regent does not manage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalPrimarySource {
     /// The servers that may be that primary.
     pub hosts: Vec<SourceServer>,
-    /// The role that streams.
+    /// The database role used for streaming.
     pub user: String,
     /// The role with which the agent logs in to its own copy.
     pub superuser: String,
     /// The name of this instance's stream.
     pub stream: String,
-    /// This instance's slot there.
+    /// This instance's replication slot on the external primary.
     pub slot: Option<String>,
-    /// The authorities of the servers' certificates; `None`: these are not checked.
+    /// The CA file for the servers' certificates. With `None`, they are not verified.
     pub ca: Option<PathBuf>,
-    /// Names the takeover in the database.
+    /// A number that identifies this service's takeover inside the database.
     pub tag: u64,
 }
 
-/// The role in which the server is to come up.
+/// The role in which the server starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartAs {
     /// In recovery; without an upstream it replays what it has and waits.
@@ -152,21 +157,19 @@ pub enum StartAs {
         /// The instance to follow.
         upstream: Option<Upstream>,
     },
-    /// Out of recovery, closed for clients.
+    /// Start as a primary that still rejects client connections.
     Primary {
-        /// Whose acknowledgements its commits wait for from the first one on.
+        /// The synchronous standbys, which apply from the first commit.
         names: SyncNames,
     },
 }
 
-/// How the fencer starts the server. Only its variables may be secrets of the site.
+/// The command with which the fencer starts the server. Only `env` may contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartCommand {
-    /// What to execute.
     pub program: PathBuf,
-    /// Its arguments.
     pub args: Vec<OsString>,
-    /// Its whole environment.
+    /// The complete environment of the server.
     pub env: Vec<(OsString, OsString)>,
 }
 
@@ -181,7 +184,7 @@ impl Secret {
         Self(bits.iter().map(|word| format!("{word:016x}")).collect())
     }
 
-    /// A password that was made elsewhere, such as one that an operator chose.
+    /// Wraps an existing password, such as one that an operator chose.
     pub fn of(text: &str) -> Self {
         Self(text.to_owned())
     }
@@ -201,29 +204,31 @@ impl fmt::Debug for Secret {
 /// The passwords of the three roles that Regent logs in with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
-    /// Of the agent's own role.
+    /// Password of the agent's own role.
     pub agent: Secret,
-    /// Of the role that streams WAL.
+    /// Password of the role that streams WAL.
     pub replication: Secret,
-    /// Of the role that reads files for a rewind.
+    /// Password of the role that reads files for a rewind.
     pub rewind: Secret,
 }
 
 impl Secrets {
-    /// New random ones.
+    /// Generates three random passwords.
     pub fn random() -> Self {
         Self { agent: Secret::random(), replication: Secret::random(), rewind: Secret::random() }
     }
 }
 
-/// What is declared for one instance.
+/// The PostgreSQL settings that the service's declaration specifies for one instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredSettings {
-    /// Parameters.
+    /// Server parameters, as in `postgresql.conf`.
     pub parameters: Parameters,
-    /// Lines of `pg_hba.conf` for clients; `None`: those of the agent's file.
+    /// Lines of `pg_hba.conf` for clients. With `None`, the lines from the agent's configuration
+    /// file apply.
     pub access: Option<Vec<String>>,
-    /// Lines of `pg_ident.conf`. That file keeps them, and no file of the agent.
+    /// Lines of `pg_ident.conf`. They are stored only in that file, and are not serialized with the
+    /// other settings.
     #[serde(skip)]
     pub ident: Vec<String>,
 }

@@ -1,14 +1,15 @@
-//! The `/proc` that shows the server's processes.
+//! Locates the `/proc` that shows the server's processes.
 //!
-//! On a host that is the agent's own. In a pod the server has a PID namespace that the agent cannot see, and
-//! the agent reads that container's `/proc` through an open directory. A pid from there must never be given
-//! to a system call: it would name a process of the agent's container.
+//! On a host, that is the agent's own `/proc`. In a pod, the server has a separate PID namespace,
+//! and the agent reads that container's `/proc` through an open directory. A pid from there must
+//! never be passed to a system call, because it would refer to a process in the agent's container.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use parking_lot::RwLock;
 
-/// An agent has one server, so this holds for the whole process, as a mount would.
+/// The `/proc` directory of the server's container, if any. It is global because an agent manages
+/// only one server.
 static CONTAINER: RwLock<Option<OwnedFd>> = RwLock::new(None);
 
 /// From now on the server's processes are looked up in this `/proc` of another container.

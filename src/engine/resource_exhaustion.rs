@@ -1,14 +1,15 @@
-//! Errors of this process, and not of the server that it asks: it has no file or memory left to ask with.
+//! Recognizes errors that mean that this process has run out of file descriptors or memory.
 //!
-//! If another program takes all files of a host, this host sees all others fall silent. Such errors
-//! must not count as silence: they would have a healthy primary replaced.
+//! If another program uses up a host's file descriptors, every other host appears unreachable from
+//! it. Such errors must not count as a peer's failure, or a healthy primary could be replaced.
 
 use std::error::Error;
 use std::io;
 
 use rustix::io::Errno;
 
-/// Whether an error, or what caused it, says that this process could not even ask.
+/// True if the error, or one of its sources, shows that this process lacked the resources to make
+/// the request.
 pub fn is_local_resource_error(error: &(dyn Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {

@@ -1,27 +1,29 @@
-//! A wrong clock: from one reading of the kernel on, it shows another reading and runs at another rate.
+//! A deliberately wrong clock for tests. From a given kernel reading onward, it has an offset and
+//! runs at a different rate.
 
 use regent_core::time::ClockReading;
 
 const MILLION: i128 = 1_000_000;
 
-/// The default is the kernel's clock.
+/// A clock with an injected offset and rate error. The default value matches the kernel's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FalseClock {
-    /// The kernel's reading at the last change.
+    /// The kernel's reading when this clock was last adjusted.
     pub kernel: ClockReading,
-    /// What the machine showed then.
+    /// This clock's own reading when it was last adjusted.
     pub shown: ClockReading,
-    /// How much faster it runs since, in parts per million. More than -1,000,000.
+    /// How much faster this clock runs than the kernel's, in parts per million. Must be greater
+    /// than -1,000,000.
     pub rate_ppm: i64,
-    /// How far the wall clock is ahead.
+    /// How far the wall clock is ahead of the real time, in milliseconds.
     pub wall_offset_ms: i64,
 }
 
 impl FalseClock {
-    /// The length of its file.
+    /// Size of the encoded clock in its control file, in bytes.
     pub const BYTES: usize = 56;
 
-    /// What the machine shows at the kernel's reading.
+    /// Returns this clock's reading at the moment when the kernel's clock reads `kernel`.
     pub fn reading_at(&self, kernel: ClockReading) -> ClockReading {
         let rate = MILLION + i128::from(self.rate_ppm);
         let one = |now, since, shown| scale(now, since, shown, rate, MILLION);
@@ -31,19 +33,20 @@ impl FalseClock {
         }
     }
 
-    /// The kernel's CLOCK_BOOTTIME at which the machine shows `shown_us`.
+    /// Returns the kernel's `CLOCK_BOOTTIME`, in microseconds, at which this clock reads
+    /// `shown_us`.
     pub fn kernel_us(&self, shown_us: u64) -> u64 {
         let rate = MILLION + i128::from(self.rate_ppm);
         scale(shown_us, self.shown.boottime_us, self.kernel.boottime_us, MILLION, rate)
     }
 
-    /// The clock that goes on from `kernel` without a jump, at another rate.
+    /// Returns a clock that changes to `rate_ppm` at the kernel reading `kernel`, without a jump.
     #[must_use]
     pub fn with_rate(self, kernel: ClockReading, rate_ppm: i64) -> Self {
         Self { kernel, shown: self.reading_at(kernel), rate_ppm, ..self }
     }
 
-    /// The content of its file.
+    /// Encodes the clock, with a checksum, for its control file.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let Self { kernel, shown, rate_ppm, wall_offset_ms } = *self;
         let (rate, wall) = (rate_ppm.cast_unsigned(), wall_offset_ms.cast_unsigned());
@@ -58,7 +61,7 @@ impl FalseClock {
         bytes
     }
 
-    /// `None`: the checksum is wrong.
+    /// Decodes the contents of the clock's control file. Returns `None` if the checksum is wrong.
     pub fn decode(bytes: [u8; Self::BYTES]) -> Option<Self> {
         let words: [u64; 7] = std::array::from_fn(|at| {
             u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * at + byte]))
@@ -72,7 +75,7 @@ impl FalseClock {
     }
 }
 
-/// `base + (now - since) * times / by`, within the range of a reading.
+/// Computes `base + (now - since) * times / by`, clamped to the range of `u64`.
 fn scale(now: u64, since: u64, base: u64, times: i128, by: i128) -> u64 {
     let value = i128::from(base) + (i128::from(now) - i128::from(since)) * times / by;
     u64::try_from(value.max(0)).unwrap_or(u64::MAX)

@@ -1,31 +1,32 @@
-//! regent-faults: the switches of a test build, for faults that cannot be caused from outside a process.
+//! Fault injection for test builds, covering faults that cannot be caused from outside a process.
 //!
-//! Without the feature `on` every function here does nothing, and no variable or file changes that.
-//! With it, a process obeys the files in the directory that [`DIR`] names:
+//! Without the Cargo feature `on`, every function here is a no-op, whatever variables or files
+//! exist. With the feature, a process reads these control files from the directory given by the
+//! environment variable [`DIR_VARIABLE`]:
 //!
 //! | file | effect |
 //! |---|---|
-//! | [`CLOCK`] | The clocks run at another rate, or have jumped: see [`FalseClock`]. |
-//! | [`STEP`] | The process stops itself (SIGSTOP) at the step that the file names, once. |
-//! | [`MUTANT`] | The process leaves out this rule of `regent_core::mutant`, from its start. |
+//! | [`CLOCK_FILE`] | The clocks run at another rate, or have jumped: see [`FalseClock`]. |
+//! | [`STEP_FILE`] | The process suspends itself (SIGSTOP) once, at the step specified in the file. |
+//! | [`MUTANT_FILE`] | From its start, the process disables the specified safety rule of `regent_core::mutant`. |
 //!
-//! libfaketime cannot replace [`CLOCK`], because it misses raw system calls.
+//! libfaketime cannot replace [`CLOCK_FILE`], because it does not intercept raw system calls.
 
 mod false_clock;
 
 pub use false_clock::FalseClock;
 
-/// The variable that names the directory.
+/// Environment variable that specifies the directory of the fault injection control files.
 pub const DIR_VARIABLE: &str = "REGENT_FAULTS";
-/// The file with a [`FalseClock`].
+/// Name of the control file that contains an encoded [`FalseClock`].
 pub const CLOCK_FILE: &str = "clock";
-/// The file with the name of a step.
+/// Name of the control file that specifies the step at which the process suspends itself.
 pub const STEP_FILE: &str = "step";
-/// The new name of [`STEP`], once a process has reached the step.
+/// Name to which a process renames [`STEP_FILE`] when it reaches the step.
 pub const STEP_REACHED_FILE: &str = "step.reached";
-/// The file with the name of a rule.
+/// Name of the control file that specifies a safety rule to disable, for mutation testing.
 pub const MUTANT_FILE: &str = "mutant";
-/// What a test build prints at its start if it obeys a directory.
+/// Warning that a test build prints at startup if fault injection is enabled.
 pub const NOTICE: &str = "this is a test build, and it obeys the switches in";
 
 #[cfg(feature = "on")]
@@ -33,29 +34,30 @@ mod on;
 #[cfg(feature = "on")]
 pub use on::{begin, false_clock, reach};
 
-/// Looks for the switches. Each process calls it first.
+/// Initializes fault injection, which is a no-op in this build. Every process calls it at startup.
 #[cfg(not(feature = "on"))]
 pub const fn begin() {}
 
-/// How the clocks of this machine differ from the kernel's: not at all.
+/// Returns the injected clock, which is always `None` in a build without fault injection.
 #[cfg(not(feature = "on"))]
 pub const fn false_clock() -> Option<FalseClock> {
     None
 }
 
-/// Says that the process is at a step: `when` is `before` or `after`, and the step's name is the first
-/// word of its debug form.
+/// Marks a step at which a test build can suspend the process. It is a no-op in this build.
 #[cfg(not(feature = "on"))]
 pub fn reach(_when: &str, _step: &dyn std::fmt::Debug) {}
 
-/// The reading that this machine shows when the kernel's is `kernel`.
+/// Converts a kernel clock reading to the reading that this process should see, applying any
+/// injected clock fault.
 pub fn apply_clock_fault(
     kernel: regent_core::time::ClockReading,
 ) -> regent_core::time::ClockReading {
     false_clock().map_or(kernel, |clock| clock.reading_at(kernel))
 }
 
-/// The kernel's CLOCK_BOOTTIME at which this machine shows `shown_us`, for timers. Zero stays zero.
+/// Converts a time on the injected clock to the kernel's `CLOCK_BOOTTIME`, in microseconds, for
+/// setting timers. Zero stays zero.
 pub fn kernel_us(shown_us: u64) -> u64 {
     false_clock()
         .filter(|_| shown_us != 0)

@@ -1,4 +1,5 @@
-//! The switches of a test build.
+//! Implements fault injection by reading the control files. It is compiled only into test builds,
+//! with the Cargo feature `on`.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -14,13 +15,14 @@ use crate::{
 
 struct ControlFiles {
     dir: PathBuf,
-    /// It stays open, so that a process without free descriptors can read its clock.
+    /// The clock control file. It is kept open so that a process that has run out of file
+    /// descriptors can still read it.
     clock: Option<File>,
 }
 
 static CONTROL_FILES: OnceLock<ControlFiles> = OnceLock::new();
 
-/// Looks for the switches. Each process calls it first.
+/// Enables fault injection if `REGENT_FAULTS` is set. Every process calls it at startup.
 pub fn begin() {
     let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else { return };
     eprintln!("warning: {NOTICE} {}", dir.display());
@@ -32,11 +34,12 @@ pub fn begin() {
         .get_or_init(|| ControlFiles { clock: File::open(dir.join(CLOCK_FILE)).ok(), dir });
 }
 
-/// How the clocks of this machine differ from the kernel's.
+/// Returns the injected clock, or `None` if there is no readable clock control file.
 pub fn false_clock() -> Option<FalseClock> {
     let file = CONTROL_FILES.get()?.clock.as_ref()?;
     let mut bytes = [0; FalseClock::BYTES];
-    // A read beside a write can see half of each value. The checksum shows that.
+    // A read that races with a write can see a mix of old and new bytes, so retry until the
+    // checksum matches.
     loop {
         file.read_exact_at(&mut bytes, 0).ok()?;
         if let Some(clock) = FalseClock::decode(bytes) {
@@ -45,14 +48,14 @@ pub fn false_clock() -> Option<FalseClock> {
     }
 }
 
-/// Says that the process is at a step: `when` is `before` or `after`, and the step's name is the first
-/// word of its debug form.
+/// Suspends the process with SIGSTOP if the step control file specifies this step. `when` is
+/// `before` or `after`, and the step's name is the first word of its `Debug` output.
 pub fn reach(when: &str, step: &dyn std::fmt::Debug) {
     let Some(ControlFiles { dir, .. }) = CONTROL_FILES.get() else { return };
     let Ok(requested) = fs::read_to_string(dir.join(STEP_FILE)) else { return };
     let step = format!("{step:?}");
     let name = step.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-    // The rename succeeds once.
+    // Only one rename can succeed, so the process is suspended at most once.
     if requested == format!("{when} {name}")
         && fs::rename(dir.join(STEP_FILE), dir.join(STEP_REACHED_FILE)).is_ok()
     {

@@ -1,7 +1,9 @@
-//! Keeps the capability for the fencer's namespace from every other program that the agent starts.
+//! Prevents the agent's child processes from inheriting `CAP_SYS_ADMIN`, which only the fencer
+//! needs to create its PID namespace.
 //!
-//! The agent's unit gives `CAP_SYS_ADMIN` as an ambient capability, which each child would inherit. The agent
-//! keeps it only as a permitted one, and hands it on for a launch of the fencer.
+//! The agent's systemd unit grants it as an ambient capability, which every child would inherit.
+//! The agent removes it from its ambient and inheritable sets, and restores it only briefly, to
+//! launch the fencer.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +15,8 @@ use rustix::thread::{
 
 static IS_INHERITANCE_DISABLED: AtomicBool = AtomicBool::new(false);
 
-/// The kernel also takes a capability that is not inheritable out of the ambient set.
+/// Sets whether child processes inherit `CAP_SYS_ADMIN`. Both the inheritable and the ambient set
+/// change, because the kernel allows an ambient capability only while it is also inheritable.
 fn set_inherited(is_inherited: bool) -> io::Result<()> {
     let mut sets = capabilities(None)?;
     sets.inheritable.set(CapabilitySet::SYS_ADMIN, is_inherited);
@@ -21,11 +24,11 @@ fn set_inherited(is_inherited: bool) -> io::Result<()> {
     Ok(configure_capability_in_ambient_set(CapabilitySet::SYS_ADMIN, is_inherited)?)
 }
 
-/// From here on no child inherits the capability. Call it before the process has threads: each thread has its
-/// own capabilities.
+/// Stops child processes from inheriting `CAP_SYS_ADMIN`. Call this before the process starts any
+/// threads, because each thread has its own capabilities.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the operating system's error if the capabilities cannot be read or changed.
 pub fn disable_inheritance() -> io::Result<()> {
     if capability_is_in_ambient_set(CapabilitySet::SYS_ADMIN).unwrap_or(false) {
         set_inherited(false)?;
@@ -34,10 +37,12 @@ pub fn disable_inheritance() -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `start`, whose programs inherit the capability if this process had it.
+/// Runs `start`, and lets the processes that it spawns inherit `CAP_SYS_ADMIN` if this process was
+/// started with it.
 ///
 /// # Errors
-/// The kernel's, or that of `start`.
+/// Returns the error from `start`, or the operating system's error if the capabilities cannot be
+/// changed.
 pub fn with_inheritance<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     if !IS_INHERITANCE_DISABLED.load(Ordering::Relaxed) {
         return start();

@@ -1,16 +1,18 @@
-//! The cgroups of a fencer: one for itself, and one beside it for what it starts (protocol.md E1).
+//! Moves the fencer and the database into separate cgroups below the agent's.
 //!
-//! Limits and freezes of the agent's unit can then be told apart from those of the database. A kill
-//! that hits only the agent's own cgroup, and none below it, does not end the database.
+//! Resource limits and freezes can then be applied to the agent and to the database separately. A
+//! kill that affects only the agent's own cgroup, and none below it, leaves the database running.
 //!
 //! ```text
-//! .../regent-agent.service          the agent, and its fencer if nothing else can be had
+//! .../regent-agent.service          the agent (and the fencer, if no cgroup can be created)
 //!     └── regent-fencer-<pid>
 //!         ├── fencer                the fencer
-//!         └── database              what it starts
+//!         └── database              the processes that the fencer starts
 //! ```
-//! Only in the second version's hierarchy, and only where it may be written (as root, or
-//! `Delegate=yes` in the unit). No proof rests on it: that is the namespace's part.
+//!
+//! This requires cgroup v2 and write access to it, either as root or through `Delegate=yes` in the
+//! systemd unit. No safety guarantee depends on these cgroups: process containment (E1) comes from
+//! the PID namespace.
 
 use std::fs;
 use std::io;
@@ -21,10 +23,11 @@ use crate::disk;
 const BASE_CGROUP_PREFIX: &str = "regent-fencer-";
 const FENCER_CGROUP: &str = "fencer";
 const DATABASE_CGROUP: &str = "database";
-/// Moves the process that writes 0 to it.
+/// The cgroup file that lists member processes. A process joins the cgroup by writing 0 to it.
 const PROCS_FILE: &str = "cgroup.procs";
 
-/// Moves this process, and with it all that it starts, into a new one.
+/// Creates the cgroups for this fencer, and moves the current process into the `fencer` cgroup,
+/// which its children inherit. Returns the path of that cgroup.
 pub(crate) fn enter_fencer_cgroup() -> io::Result<PathBuf> {
     let parent = outside_fencer_cgroups(current_cgroup_dir()?);
     remove_stale_cgroups(&parent);
@@ -37,7 +40,8 @@ pub(crate) fn enter_fencer_cgroup() -> io::Result<PathBuf> {
     Ok(mine)
 }
 
-/// Moves this process from the fencer's into that beside it; nothing where the fencer has none.
+/// Moves the current process from the `fencer` cgroup into its sibling `database` cgroup. Does
+/// nothing if the fencer has no cgroup of its own.
 pub(crate) fn enter_database_cgroup() -> io::Result<()> {
     let mine = current_cgroup_dir()?;
     let base =
@@ -45,7 +49,7 @@ pub(crate) fn enter_database_cgroup() -> io::Result<()> {
     match base {
         Some(base) => {
             let database = base.join(DATABASE_CGROUP);
-            // An empty one may have been swept.
+            // The cleanup of stale cgroups may have removed this one while it was empty.
             create_if_missing(&database)?;
             fs::write(database.join(PROCS_FILE), "0")
         }
@@ -64,7 +68,8 @@ fn is_fencer_base_cgroup(dir: &Path) -> bool {
     dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(BASE_CGROUP_PREFIX))
 }
 
-/// Not inside another fencer's.
+/// Returns `dir`, or its nearest ancestor that is outside every fencer's cgroups, so that one
+/// fencer's cgroups are never nested in another's.
 fn outside_fencer_cgroups(mut dir: PathBuf) -> PathBuf {
     while let Some(base) = dir.ancestors().find(|one| is_fencer_base_cgroup(one)) {
         dir = base.parent().unwrap_or(Path::new("/")).to_owned();
@@ -72,7 +77,8 @@ fn outside_fencer_cgroups(mut dir: PathBuf) -> PathBuf {
     dir
 }
 
-/// Removes the cgroups of fencers that are gone. The kernel keeps each that still has a process.
+/// Removes the cgroups of fencers that have exited. The kernel refuses to remove a cgroup that
+/// still contains a process.
 fn remove_stale_cgroups(parent: &Path) {
     let Ok(all) = fs::read_dir(parent) else { return };
     for base in all.flatten().map(|entry| entry.path()).filter(|path| is_fencer_base_cgroup(path)) {
@@ -80,7 +86,8 @@ fn remove_stale_cgroups(parent: &Path) {
             .file_name()
             .and_then(|name| name.to_str()?.strip_prefix(BASE_CGROUP_PREFIX))
             .is_some_and(|pid| disk::read_proc_stat(pid).is_ok_and(|stat| stat.state != 'Z'));
-        // One that is being made at this moment is empty, too: its maker lives.
+        // A cgroup that another fencer is still setting up is empty too, so remove it only if its
+        // creator has exited.
         if !alive {
             let _ = fs::remove_dir(base.join(DATABASE_CGROUP));
             let _ = fs::remove_dir(base.join(FENCER_CGROUP));
@@ -89,7 +96,7 @@ fn remove_stale_cgroups(parent: &Path) {
     }
 }
 
-/// The directory of this process's cgroup.
+/// Returns the directory of the current process's cgroup.
 fn current_cgroup_dir() -> io::Result<PathBuf> {
     let missing = || io::Error::other("cgroup v2 is not available");
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
@@ -97,6 +104,8 @@ fn current_cgroup_dir() -> io::Result<PathBuf> {
     find_cgroup_dir(&mounts, &groups).ok_or_else(missing)
 }
 
+/// Finds the cgroup v2 directory of a process, given the contents of its `mountinfo` and `cgroup`
+/// files in `/proc`.
 fn find_cgroup_dir(mounts: &str, groups: &str) -> Option<PathBuf> {
     let inside = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
     mounts.lines().find_map(|line| {

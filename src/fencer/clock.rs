@@ -1,10 +1,13 @@
-//! Reads the two lease clocks. The agent's deadlines are absolute readings of the same two clocks of
-//! the same boot, so nothing here may use `Instant`, which stops in a suspend.
+//! Reads the two clocks that time leases: `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC_RAW`.
+//!
+//! The agent sends the fencer its deadlines as absolute readings of these clocks, within one boot
+//! of the machine. Do not use `Instant` here: it stops while the machine is suspended, so a primary
+//! could resume and keep running after its lease had expired.
 
 use regent_core::time::ClockReading;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// CLOCK_BOOTTIME and CLOCK_MONOTONIC_RAW, read one right after the other, in microseconds.
+/// Reads `CLOCK_BOOTTIME` and then `CLOCK_MONOTONIC_RAW`, in microseconds.
 pub fn now() -> ClockReading {
     regent_faults::apply_clock_fault(ClockReading {
         boottime_us: timespec_to_micros(clock_gettime(ClockId::Boottime)),
@@ -18,7 +21,7 @@ fn timespec_to_micros(time: Timespec) -> u64 {
     seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000)
 }
 
-/// `us` microseconds as the kernel wants them.
+/// Converts microseconds to a `Timespec` for system calls.
 pub(crate) fn micros_to_timespec(us: u64) -> Timespec {
     Timespec {
         tv_sec: i64::try_from(us / 1_000_000).unwrap_or(i64::MAX),
@@ -26,11 +29,11 @@ pub(crate) fn micros_to_timespec(us: u64) -> Timespec {
     }
 }
 
-/// Names this boot of the machine: readings, pids and start times of two boots must never be
-/// compared.
+/// Returns the kernel's id for the current boot. Clock readings, pids and process start times from
+/// different boots must never be compared.
 ///
 /// # Errors
-/// When `/proc` is not there or not readable.
+/// Fails if `/proc` is not mounted or not readable.
 pub fn boot_id() -> std::io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }

@@ -1,7 +1,10 @@
-//! The weak way of ending everything: find the descendants of a process in `/proc` and kill them by
-//! number, until there are none. Complete only while that process lives and adopts orphans
-//! (PR_SET_CHILD_SUBREAPER), and a process that forks faster than this reads can run away from it:
-//! both are why this is [`crate::receipt::Proof::Weak`], and the namespace is the way to go.
+//! The fallback for killing a server without a PID namespace: finds the descendants of a process in
+//! `/proc`, and kills them by pid.
+//!
+//! The caller repeats this until none are left. It finds every process only while the root process
+//! is alive and adopts orphans (`PR_SET_CHILD_SUBREAPER`), and a process that forks faster than the
+//! scan can still escape. The result therefore counts only as [`crate::receipt::Proof::Weak`], and
+//! a PID namespace is preferred.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,8 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::disk;
 
-/// Pids of all living descendants of `root`, as this process's `/proc` shows them. Zombies are
-/// counted only if they may still have children, which they may not: so they are left out.
+/// Returns the pids of all living descendants of `root`, as shown in `/proc`. Zombies are omitted.
 pub(crate) fn find_descendants(root: i32) -> io::Result<Vec<i32>> {
     let mut children: BTreeMap<i32, Vec<(i32, char)>> = BTreeMap::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -19,7 +21,7 @@ pub(crate) fn find_descendants(root: i32) -> io::Result<Vec<i32>> {
         let Some(pid) = name.to_str().filter(|n| n.bytes().all(|b| b.is_ascii_digit())) else {
             continue;
         };
-        // A process that is gone by now has no children any more.
+        // Skip a process that has exited since the directory was read. It no longer has children.
         let Ok(stat) = disk::read_proc_stat(pid) else { continue };
         children.entry(stat.parent_pid).or_default().push((stat.pid, stat.state));
     }
@@ -35,12 +37,14 @@ pub(crate) fn find_descendants(root: i32) -> io::Result<Vec<i32>> {
     Ok(found)
 }
 
-/// Kills every descendant found in one pass, and says which; empty when none was left.
+/// Sends `SIGKILL` to every descendant of `root` found in one scan, and returns their pids. An
+/// empty result means that none were left.
 pub(crate) fn kill_descendants_once(root: i32) -> io::Result<Vec<i32>> {
     let found = find_descendants(root)?;
     for pid in &found {
         if let Some(pid) = Pid::from_raw(*pid) {
-            // ESRCH: gone by itself. EPERM: the next pass finds it again and the caller gives up.
+            // Errors can be ignored. `ESRCH` means that the process has already exited. After
+            // `EPERM`, the next scan finds the process again, and the caller eventually gives up.
             let _ = kill_process(pid, Signal::KILL);
         }
     }

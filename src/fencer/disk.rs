@@ -1,5 +1,9 @@
-//! The state directory: files replaced whole, the lock of the one fencer, and the record of the init
-//! by which its end can be proven later.
+//! The files in the fencer's state directory.
+//!
+//! A lock file ensures that only one fencer uses the directory, and other files are replaced
+//! atomically. The directory also records the identity of the fencer's init process (process 1 of
+//! its PID namespace). A later fencer or agent can use that record to prove that this process, and
+//! therefore its database server, has exited.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -12,43 +16,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::Containment;
 
-/// The agent's way in.
+/// Name of the Unix socket through which the agent controls the fencer.
 pub(crate) const SOCKET_FILE: &str = "socket";
-/// What the fencer has to say to people.
+/// Name of the fencer's log file.
 pub(crate) const LOG_FILE: &str = "fencer.log";
 const INIT_FILE: &str = "init.json";
 const LOCK_FILE: &str = "lock";
 
-/// Which process the init is, as the host sees it.
+/// Identifies the fencer's init process (process 1 of its PID namespace) as seen from the host, so
+/// that its exit can be verified later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InitRecord {
-    /// Pid on the host.
+    /// The pid in the host's PID namespace.
     pub(crate) pid: i32,
-    /// Start time in clock ticks since boot: with the pid and the boot it names one process ever.
+    /// The process's start time, in clock ticks since boot. Together with the pid and the boot id,
+    /// it identifies the process even if the pid is reused.
     pub(crate) start_ticks: u64,
-    /// Boot of the machine.
+    /// The kernel's id of the boot in which the process started.
     pub(crate) boot_id: String,
-    /// Its own nonce.
+    /// The random id of this run of the fencer.
     pub(crate) fencer: Nonce,
-    /// What its end is worth.
+    /// Whether the exit of this process guarantees that the database server has exited too.
     pub(crate) protection: Containment,
 }
 
-/// Makes the state directory if it is missing, for the owner alone.
+/// Creates the state directory if it is missing, accessible only to its owner.
 pub(crate) fn create_state_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-/// Replaces `name` in `dir` by `bytes`, whole or not at all, and waits until the disk has it. One writer
-/// at a time; readers find the old content or the new one.
+/// Atomically replaces the file `name` in `dir` with `bytes`, and syncs it to disk. There must be
+/// only one writer at a time. Readers see either the old or the new content.
 ///
 /// # Errors
-/// The disk's: the file is then the old one or the new one.
+/// Returns the I/O error. The file then has either its old or its new content.
 pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     regent_files::AtomicWrite::PRIVATE.replace(&dir.join(name), bytes)
 }
 
-/// Takes the lock of `dir`, for as long as the file lives; `None` if another process holds it.
+/// Takes the exclusive lock on the state directory `dir`, and holds it until the returned file is
+/// closed. Returns `None` if another process holds the lock.
 pub(crate) fn try_lock_dir(dir: &Path) -> io::Result<Option<File>> {
     let file = OpenOptions::new()
         .write(true)
@@ -71,7 +78,8 @@ pub(crate) fn remove_init_record(dir: &Path) -> io::Result<()> {
     std::fs::remove_file(dir.join(INIT_FILE))
 }
 
-/// The last init of `dir`; `None` if there never was one.
+/// Reads the record of the last init process that used the state directory `dir`. Returns `None` if
+/// there is no record.
 pub(crate) fn read_init_record(dir: &Path) -> io::Result<Option<InitRecord>> {
     match std::fs::read(dir.join(INIT_FILE)) {
         Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(io::Error::from),
@@ -81,18 +89,21 @@ pub(crate) fn read_init_record(dir: &Path) -> io::Result<Option<InitRecord>> {
 }
 
 impl InitRecord {
-    /// Whether this very process still exists. An init goes on existing until the last process of
-    /// its namespace is gone, long after its files and locks are closed: so this, not the lock, is
-    /// what proves an end.
+    /// Returns true if the recorded init process still exists.
+    ///
+    /// An init process exists until the last process in its PID namespace has exited, which can be
+    /// long after its own files and locks were closed. So this check proves that the server has
+    /// stopped, whereas a free lock does not.
     pub(crate) fn is_process_alive(&self) -> io::Result<bool> {
         if crate::clock::boot_id()? != self.boot_id {
             return Ok(false);
         }
         match read_proc_stat(&self.pid.to_string()) {
-            // A zombie is one whose namespace has ended: the kernel reports its end only after.
+            // A zombie counts as exited, because the kernel makes init a zombie only after its
+            // namespace is empty.
             Ok(stat) => Ok(stat.start_ticks == self.start_ticks && stat.state != 'Z'),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            // The process ended between opening and reading.
+            // The process exited between opening and reading its `stat` file.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => {
                 Ok(false)
             }
@@ -101,7 +112,8 @@ impl InitRecord {
     }
 }
 
-/// What `/proc/<pid>/stat` says, with pids as the host sees them.
+/// The fields that the fencer needs from `/proc/<pid>/stat`. The pids are those of the host's PID
+/// namespace.
 pub(crate) struct ProcStat {
     pub(crate) pid: i32,
     pub(crate) state: char,
@@ -109,13 +121,14 @@ pub(crate) struct ProcStat {
     pub(crate) start_ticks: u64,
 }
 
-/// Reads one; `which` is a pid or `self`.
+/// Reads `/proc/<which>/stat`, where `which` is a pid or `self`.
 pub(crate) fn read_proc_stat(which: &str) -> io::Result<ProcStat> {
     let text = std::fs::read_to_string(format!("/proc/{which}/stat"))?;
     parse_stat(&text).ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))
 }
 
-/// The name stands in brackets and may itself hold brackets and spaces, so count from the last one.
+/// Parses the contents of `/proc/<pid>/stat`. The command name is in parentheses and may itself
+/// contain parentheses and spaces, so fields are counted from the last closing parenthesis.
 fn parse_stat(text: &str) -> Option<ProcStat> {
     let (front, back) = text.rsplit_once(") ")?;
     let mut fields = back.split(' ');
@@ -123,7 +136,8 @@ fn parse_stat(text: &str) -> Option<ProcStat> {
         pid: front.split(' ').next()?.parse().ok()?,
         state: fields.next()?.chars().next()?,
         parent_pid: fields.next()?.parse().ok()?,
-        // Field 22 of the file; two were taken here, two stand in front of the bracket.
+        // The start time is field 22. Two fields precede the closing parenthesis and two were read
+        // above, so skip 17 more.
         start_ticks: fields.nth(17)?.parse().ok()?,
     })
 }

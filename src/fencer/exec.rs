@@ -1,9 +1,9 @@
-//! The exec stage: a fresh process that gives away every right of the fencer and then becomes the
-//! program. All of this must happen between fork and exec. Safe code can do that only in a program
-//! of its own.
+//! The exec stage: a short-lived process that drops all of the fencer's privileges and then
+//! replaces itself with the managed program (normally PostgreSQL). These steps must happen between
+//! `fork` and `exec`, and safe Rust can run code at that point only as a separate program.
 //!
-//! The command comes on stdin. The way back is stdout: a successful exec closes it, and after a
-//! failure it has one line that says why.
+//! The fencer sends the start command on stdin and reads the result from stdout. A successful
+//! `exec` closes stdout without output. After a failure, stdout carries one line with the reason.
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -24,32 +24,36 @@ use crate::options::FencerOptions;
 use crate::privileges;
 use crate::wire::StartCommand;
 
-/// What the init hands over on stdin.
+/// The message that the fencer's init process writes to the stdin of the exec stage, describing the
+/// program to start.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     pub(crate) command: StartCommand,
-    /// The value the fencer found for itself, to be set again.
+    /// The `oom_score_adj` that the fencer had before it exempted itself from the OOM killer. The
+    /// exec stage restores this value, so that the program does not inherit the exemption. `None`
+    /// if the value could not be read.
     pub(crate) oom_score_adj: Option<String>,
 }
 
-/// Why the program was not started.
+/// The reason why the exec stage could not start the managed program.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// What came on stdin is not a command.
+    /// Stdin could not be read, or did not contain a valid start command.
     #[error("no start command on stdin")]
     Command(#[source] io::Error),
-    /// A step before the exec failed, or the exec itself.
+    /// A preparation step failed, or the `exec` call itself failed.
     #[error("{step}")]
     Step {
-        /// What was being done.
+        /// Short description of the step that failed.
         step: &'static str,
-        /// Why it failed.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Becomes the program; comes back only with the reason why not.
+/// Replaces this process with the program described on stdin. Returns only on failure, after
+/// writing the reason to stdout for the fencer's init process.
 pub(crate) fn run(options: &FencerOptions) -> Result<(), ExecError> {
     let mut result_pipe = io::stdout()
         .as_fd()
@@ -58,7 +62,8 @@ pub(crate) fn run(options: &FencerOptions) -> Result<(), ExecError> {
         .map_err(|source| ExecError::Step { step: "way back", source })?;
     let Err(error) = prepare_and_exec(options) else { return Ok(()) };
     let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-    // An init that had no time to wait does not listen any more. The exit code tells it.
+    // The write error is ignored because the init process may have stopped waiting for this
+    // message. In that case it learns of the failure from the exit code.
     let _ = writeln!(result_pipe, "{error}: {source}");
     Err(error)
 }
@@ -72,8 +77,8 @@ fn prepare_and_exec(options: &FencerOptions) -> Result<(), ExecError> {
     if let Some(value) = oom_score_adj {
         privileges::restore_oom_score(&value);
     }
-    // This comes before the rights are given away. Where it fails, the program stays in the
-    // fencer's cgroup.
+    // Move to the database's cgroup before dropping privileges. If the move fails, the program
+    // stays in the fencer's cgroup.
     let _ = cgroup::enter_database_cgroup();
     setsid().map_err(|e| step("own session")(e.into()))?;
     if let Some(user) = &options.user {
@@ -86,7 +91,8 @@ fn prepare_and_exec(options: &FencerOptions) -> Result<(), ExecError> {
     let log = OpenOptions::new()
         .append(true)
         .create(true)
-        // Statements and values are in it.
+        // Only the owner may read the server log, because it contains SQL statements and data
+        // values.
         .mode(0o600)
         .open(OsString::from(&command.log))
         .map_err(step("log file"))?;
@@ -101,21 +107,25 @@ fn prepare_and_exec(options: &FencerOptions) -> Result<(), ExecError> {
         .stdout(log.try_clone().map_err(step("log file"))?)
         .stderr(log);
     reset_ignored_signals().map_err(step("signals"))?;
-    // The init blocks all signals and a mask outlives exec.
+    // The init process blocks all signals, and a signal mask survives `exec`. Clear the mask so
+    // that the program can receive signals.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)
         .map_err(|e| step("signal mask")(e.into()))?;
     Err(step("exec")(program.exec()))
 }
 
-/// Makes the program hear all signals. What was started in the background, or by `nohup`, ignores
-/// some, and an exec keeps that. But an exec sets a signal with a handler back to its default. So
-/// each ignored signal gets a handler here.
+/// Ensures that the program does not inherit ignored signals.
+///
+/// A process started in the background or by `nohup` ignores some signals, and they stay ignored
+/// across `exec`. However, `exec` resets every signal that has a handler to its default action, so
+/// this function installs a dummy handler for each ignored signal.
 fn reset_ignored_signals() -> io::Result<()> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
     let handler = Arc::new(AtomicBool::new(false));
-    // Those that may have no handler are none of the signals that tell a program anything.
+    // Skip the signals for which `signal_hook` forbids a handler, such as SIGKILL and SIGSEGV. None
+    // of them is a signal that a program handles as a command.
     let allows_handler = |signal: &i32| !signal_hook::consts::FORBIDDEN.contains(signal);
     for signal in (1..32).filter(allows_handler).filter(|signal| ignored & 1 << (signal - 1) != 0) {
         signal_hook::flag::register(signal, Arc::clone(&handler))?;
@@ -123,8 +133,11 @@ fn reset_ignored_signals() -> io::Result<()> {
     Ok(())
 }
 
-/// Without a namespace, at least the program itself ends with the init. That is not enough: its
-/// children do not inherit this, so busy backends go on.
+/// Asks the kernel to kill this process when its parent, the fencer's init process, exits. Fails if
+/// the parent has already exited.
+///
+/// This is a fallback for a fencer without a PID namespace, and it is not a full guarantee: child
+/// processes do not inherit the setting, so busy PostgreSQL backends keep running.
 fn die_with_parent() -> io::Result<()> {
     let parent = getppid();
     set_parent_process_death_signal(Some(Signal::KILL))?;

@@ -1,4 +1,5 @@
-//! The fencer's status, as the agent's machine takes it.
+//! Converts the status that the fencer reports into `FencerFacts`, the input that the agent's state
+//! machine uses.
 
 use regent_core::agent::machine::{FencerFacts, ServerExitRecord};
 use regent_core::role::observe::FencerSummary;
@@ -8,7 +9,9 @@ use crate::receipt::StopRecord;
 use crate::wire::{Containment, FencerPhase, FencerStatus};
 
 impl FencerStatus {
-    /// The facts that the fencer itself knows. The agent adds how long its kills took, and the watchdog.
+    /// Converts this status into input for the agent's state machine. Only the fields that the
+    /// fencer itself knows are filled in. The agent adds whether kills have been too slow, and the
+    /// state of the watchdog.
     pub fn to_fencer_facts(&self) -> FencerFacts {
         FencerFacts {
             run: self.fencer,
@@ -38,7 +41,8 @@ impl StopRecord {
     }
 }
 
-/// A kernel's boot id is random, so its first half names the boot well enough.
+/// Shortens the kernel's boot id to a 64-bit identifier by taking its first 16 hex digits. Boot ids
+/// are random, so half of one is enough to tell boots apart.
 pub fn machine_boot(boot_id: &str) -> MachineBoot {
     let digits = boot_id.chars().filter_map(|digit| digit.to_digit(16)).take(16);
     MachineBoot(digits.fold(0, |boot, digit| boot << 4 | u64::from(digit)))

@@ -1,5 +1,6 @@
-//! What a fencer keeps and says, against the golden files (docs/internals/formats.md). A fencer runs on
-//! while its agent is replaced, so both must understand each other over a release.
+//! Checks the fencer's files and socket messages against the golden files
+//! (docs/internals/formats.md). A fencer keeps running while its agent is upgraded, so the two must
+//! stay compatible across a release.
 #![allow(clippy::unwrap_used)]
 
 use std::fmt::Debug;

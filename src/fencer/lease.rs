@@ -1,11 +1,14 @@
-//! The rules of the deadline (protocol.md C1, E5; F2), pure: readings come in, decisions go out.
+//! The rules for the deadline at which the fencer kills the database server. The code does no I/O:
+//! callers pass in clock readings and act on the results. It implements the monotonic deadline rule
+//! (F2), on which early holder expiry (C1) and the maintenance pause (E5) rely.
 //!
-//! Inside an epoch a deadline only rises, so that a delayed or repeated message can never shorten
-//! or revive it. A higher epoch brings a deadline of its own, which may be lower: the deadline of
-//! an older epoch says nothing about the newer one.
+//! Within an epoch the deadline only moves later, so that a delayed or duplicated message can
+//! neither shorten the lease nor revive it. A higher epoch sets its own deadline, which may be
+//! earlier, because the deadline of an old epoch says nothing about the new lease.
 //!
-//! A deadline that fired closes a latch, and only a start opens it again. From then on a lease is
-//! taken only if its epoch and number are above those that fired.
+//! Once the deadline expires, the lease is marked as fired, and only a new start of the server
+//! clears that mark. From then on, a lease is accepted only if its epoch and renewal number,
+//! compared in that order, are higher than those of the expired lease.
 
 use regent_core::id::{Epoch, RenewalNumber, Revision};
 use regent_core::time::ClockReading;
@@ -13,18 +16,22 @@ use regent_core::time::ClockReading;
 use crate::receipt::{StopRecord, TerminationReason};
 use crate::wire::{FencerDeadline, FencerLeaseStatus, FencerRefusal, StartDeadline};
 
-/// Epoch, number, deadline and latch.
+/// The fencer's record of the lease: its epoch, renewal number and deadline, and whether that
+/// deadline has expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FencerLease {
     view: FencerLeaseStatus,
-    /// Epoch and number that fired last: below or at them nothing is ever armed again.
+    /// Epoch and renewal number of the most recent lease that expired. A lease at or below this
+    /// pair is never accepted again. `None` if no lease is known to have expired.
     last_expired: Option<(Epoch, RenewalNumber)>,
 }
 
 impl FencerLease {
-    /// The lease after a restart of the fencer itself: what the last receipt says stays known. A
-    /// lease that fired stays fired. The same is true if the agent killed the namespace because the
-    /// fencer did not answer.
+    /// Restores the lease state from the last stop record when the fencer itself starts.
+    ///
+    /// A lease that had expired stays expired, so that restarting the fencer cannot revive it. The
+    /// lease also counts as expired if the previous fencer was killed with its whole namespace, for
+    /// example because it stopped responding to the agent.
     pub fn from_stop_record(receipt: Option<&StopRecord>) -> Self {
         let Some(receipt) = receipt else { return Self::default() };
         let fired = matches!(
@@ -39,7 +46,7 @@ impl FencerLease {
         lease
     }
 
-    /// What an agent is told.
+    /// Returns the lease state that the fencer reports to the agent.
     pub fn view(&self) -> FencerLeaseStatus {
         self.view
     }
@@ -56,8 +63,8 @@ impl FencerLease {
 
     fn apply_deadline(&mut self, arm: &FencerDeadline) {
         let until = match self.view.until {
-            // The two clocks of a deadline are taken together or not at all. A mix of two deadlines
-            // would name an instant that no agent ever computed.
+            // A deadline has one value for each of two clocks. Accept both values or neither,
+            // because a mix of two deadlines would be a deadline that no agent ever computed.
             Some(have) if self.view.epoch == arm.epoch => {
                 let rises = arm.until.boottime_us >= have.boottime_us;
                 if rises && arm.until.raw_us >= have.raw_us { arm.until } else { have }
@@ -69,11 +76,14 @@ impl FencerLease {
         self.view.until = Some(until);
     }
 
-    /// A later deadline. A lower one of the same epoch is no error and changes nothing; one that is
-    /// already past is taken, and is then due.
+    /// Sets or extends the deadline. Within the same epoch, an earlier deadline is not an error,
+    /// but the current deadline stays in force. A deadline that is already in the past is accepted
+    /// like any other and is due immediately.
     ///
     /// # Errors
-    /// [`Refusal::Fired`] under the latch, [`Refusal::Stale`] for an older lease.
+    /// `FencerRefusal::Fired` if the deadline has expired and no server has been started since.
+    /// `FencerRefusal::Stale` if the epoch and renewal number are older than the current ones, or
+    /// not newer than those of an expired lease.
     pub fn arm(&mut self, arm: &FencerDeadline) -> Result<(), FencerRefusal> {
         self.check_not_fired()?;
         self.check_not_stale(arm)?;
@@ -81,10 +91,12 @@ impl FencerLease {
         Ok(())
     }
 
-    /// No deadline until the next arm.
+    /// Removes the deadline for a maintenance pause, until the next call to `arm`. `pause` is the
+    /// revision at which the pause was committed.
     ///
     /// # Errors
-    /// [`Refusal::Fired`] under the latch, [`Refusal::PauseStale`] for an older pause.
+    /// `FencerRefusal::Fired` if the deadline has expired and no server has been started since.
+    /// `FencerRefusal::PauseStale` if a newer pause has already been applied.
     pub fn disarm(&mut self, pause: Revision) -> Result<(), FencerRefusal> {
         self.check_not_fired()?;
         if pause < self.view.pause {
@@ -103,12 +115,13 @@ impl FencerLease {
         Ok(())
     }
 
-    /// What a start with `bound` makes of this lease. The caller has checked that the start names
-    /// the last receipt. Nothing has changed until the caller keeps the result.
+    /// Returns the lease state that results from starting a server with the deadline in `bound`.
+    /// `self` is not modified, so the caller can discard the result if the start fails. The caller
+    /// must already have checked that the start request acknowledges the last stop record.
     ///
     /// # Errors
-    /// [`Refusal::Stale`] for an older lease, or one not above what fired;
-    /// [`Refusal::DeadlinePast`] if it would fire at once.
+    /// `FencerRefusal::Stale` if the lease in `bound` is older than the current lease, or not newer
+    /// than an expired lease. `FencerRefusal::DeadlinePast` if the deadline has already passed.
     pub fn after_start(
         &self,
         bound: &StartDeadline,
@@ -129,26 +142,30 @@ impl FencerLease {
         Ok(next)
     }
 
-    /// Whether the deadline is reached, on whichever clock.
+    /// True if a deadline is set and either of the two clocks (CLOCK_BOOTTIME or
+    /// CLOCK_MONOTONIC_RAW) has reached it.
     pub fn is_due(&self, now: ClockReading) -> bool {
         self.view.until.is_some_and(|u| now.boottime_us >= u.boottime_us || now.raw_us >= u.raw_us)
     }
 
-    /// Microseconds until it is due; `None` without a deadline.
+    /// Returns the microseconds until the first of the two clocks reaches the deadline, or `None`
+    /// if no deadline is set.
     pub fn remaining_us(&self, now: ClockReading) -> Option<u64> {
         let until = self.view.until?;
         let boot = until.boottime_us.saturating_sub(now.boottime_us);
         Some(boot.min(until.raw_us.saturating_sub(now.raw_us)))
     }
 
-    /// It was reached: the latch closes.
+    /// Records that the deadline has expired. Renewals and pauses are refused from now on, until a
+    /// server is started again.
     pub fn mark_expired(&mut self) {
         self.view.until = None;
         self.view.fired = true;
         self.last_expired = Some((self.view.epoch, self.view.number));
     }
 
-    /// Nothing runs any more: there is nothing left to bound.
+    /// Clears the deadline after all managed processes have exited, because nothing is left to
+    /// kill.
     pub fn clear_deadline(&mut self) {
         self.view.until = None;
     }

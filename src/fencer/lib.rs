@@ -1,44 +1,65 @@
-//! regent-fencer: the small process that PostgreSQL cannot outlive (protocol.md E1, E2).
+//! The fencer: a small process that kills PostgreSQL when the primary's lease expires, even if the
+//! agent hangs or dies.
+//!
+//! The fencer is process 1 of a PID namespace in which PostgreSQL runs, so PostgreSQL cannot
+//! outlive it. It keeps running while the agent restarts. See the process containment (E1) and
+//! agent takeover (E2) rules.
 //!
 //! ```text
-//!  agent ──starts──> launch ──starts──> keeper ──unshare(CLONE_NEWPID), fork──> init = pid 1
-//!    │                 └ reports the       └ a timer whose end is the end          │ unix socket,
-//!    │                   init's pid, ends    of the init and of the namespace      │ receipt
-//!    └──────────── Fencer: status, arm, start, stop ──────────────────────────────>│
-//!                                                                                  └─> exec ──> postgres
+//!  agent ──starts──> launch ──starts──> supervisor ──unshare(CLONE_NEWPID), fork──> init
+//!    │                                                                            (pid 1)
+//!    └───────────── Unix socket: status, arm, start, stop ─────────────────────────>│
+//!                                                                 postgres <── exec ┘
 //! ```
 //!
-//! Four stages of one program ([`options::Stage`]): *launch* detaches from the agent, *keep* uses the
-//! capability once and holds the deadline in the kernel, *init* is the fencer proper, *exec* gives away
-//! every right and becomes the program. The agent's side is [`Fencer`], a small blocking client.
+//! One program runs in four stages ([`options::FencerStage`]):
 //!
-//! In a pod the stages *container* and *trace* take the place of the first three (`container`).
+//! - *launch* detaches from the agent, reports the pid of init, and exits.
+//! - *keep* is the supervisor. It uses `CAP_SYS_ADMIN` once, to create the namespace, and holds a
+//!   kernel timer whose expiry kills init and the namespace.
+//! - *init* is the fencer proper.
+//! - *exec* drops all privileges and executes the server.
 //!
-//! What holds, and where it is checked:
-//! - F1 At the earlier of its two clocks' deadlines the init kills everything, with no agent needed.
-//!   If it does not run itself, the kernel does, half a fence budget later (`keeper`).
-//! - F2 A deadline only rises inside an epoch and never revives one that fired ([`lease`]).
-//! - F3 A receipt is on disk, fsynced, before any agent is told of it ([`receipt`]).
-//! - F4 The end of init is the end of all it started: the kernel ends a PID namespace with its
-//!   pid 1. Without the namespace this does not hold: [`wire::Protection::Weak`] says so.
-//! - F5 Only the newest agent commands; nothing that runs inside the namespace may ([`wire`]).
-//! - F6 "No process" is a proof, not a guess: as pid 1, `kill(-1)` finds no process and `waitpid`
-//!   says that there is no child ([`receipt::Proof`]). In a container the keeper makes that kill.
-//! - F7 In a container an inherited lock proves the end of the fencer before (`container::succession`).
+//! In a Kubernetes pod, the stages *container* and *trace* replace the first three (see
+//! `container`). The agent talks to the fencer through [`FencerClient`], a small blocking client.
 //!
-//! On a host only the PID namespace is new: IPC, mount, network and user namespaces stay, so that a
-//! second start of the same directory still meets the shared memory of the first. `/proc` is the
-//! host's too: a pid known inside must never be looked up there.
+//! # Guarantees
 //!
-//! What packaging must do: the agent may run as the owner of the data directory with the one ambient
-//! capability CAP_SYS_ADMIN, and its unit must not end what it left behind (`KillMode=process`): with
-//! systemd's default the stop of the agent's unit would be the end of PostgreSQL. Whatever runs as
-//! the fencer's own user can write its state directory, as it can the data directory: a receipt is a
-//! proof against failures, not against that user.
+//! - Fencer deadline (F1): as soon as either of its two clocks reaches the deadline, init kills all
+//!   its processes, without the agent. If init is stalled, the kernel does so later, by half of the
+//!   time reserved for the kill.
+//! - Monotonic deadline (F2): within an epoch the deadline only moves later, and an expired
+//!   deadline is never revived ([`lease`]).
+//! - Durable fencer record (F3): the record that a server has stopped is fsynced before any agent
+//!   learns of it ([`receipt`]).
+//! - Fate sharing (F4): when init exits, the kernel kills every process in its namespace. Without a
+//!   namespace this guarantee is missing, which is reported as [`wire::Containment::Weak`].
+//! - Fencer access control (F5): the fencer obeys only the newest agent, and never a process inside
+//!   the namespace ([`wire`]).
+//! - Verified process termination (F6): init reports that no process remains only when `kill(-1)`
+//!   finds no process and `waitpid` finds no child ([`receipt::Proof`]). In a container, the
+//!   supervisor makes that `kill` call.
+//! - Inherited fencer lock (F7): in a container, the release of an inherited lock proves that the
+//!   previous fencer has ended (`container::succession`).
 //!
-//! Absent on purpose: tokio (a runtime's threads and allocations have no place in the process that
-//! must run when all else is stuck), kills by a cgroup (the namespace already ends what forks away),
-//! and any knowledge of PostgreSQL beyond three signals.
+//! On a host, only the PID namespace is new. The IPC, mount, network and user namespaces are
+//! shared, so that a second server on the same data directory still detects the shared memory of
+//! the first. `/proc` is also the host's, so a pid from inside the namespace must never be looked
+//! up there.
+//!
+//! # Packaging
+//!
+//! The agent may run as the owner of the data directory, with `CAP_SYS_ADMIN` as its only ambient
+//! capability. Its systemd unit needs `KillMode=process`, because by default stopping the agent
+//! would also kill PostgreSQL. Any process of the fencer's user can write to the fencer's state
+//! directory, just as it can to the data directory. The fencer's records therefore protect against
+//! failures, not against that user.
+//!
+//! # Deliberate omissions
+//!
+//! The fencer does not use tokio, because it must keep working when everything else is stuck, and a
+//! runtime adds threads and allocations. It does not kill by cgroup, because the namespace already
+//! contains every forked process. It knows nothing about PostgreSQL beyond three signals.
 
 pub mod capability;
 pub mod client;
@@ -77,35 +98,40 @@ pub use options::{FencerOptions, FencerOptionsError, FencerStage};
 pub use receipt::{StopRecord, read_stop_record};
 pub use wire::{AgentId, Containment, FencerDeadline, FencerStatus, KernelDeadline, StartCommand};
 
-/// Why a stage of the fencer could not do its work.
+/// The reason why a stage of the fencer program failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FencerStageError {
-    /// The init could not be started, or did not report that it is ready.
+    /// The fencer's init process could not be started, or did not report that it is ready.
     #[error("the fencer cannot be launched")]
     Launch(#[from] LaunchError),
-    /// The init could not begin, or its loop ended.
+    /// The fencer's init process failed during setup or in its main loop.
     #[error("the fencer cannot run")]
     Init(#[from] InitError),
-    /// The program could not be started.
+    /// The server program could not be executed.
     #[error("the program cannot be started")]
     Exec(#[from] ExecError),
-    /// The keeper of a container could not begin, or failed.
+    /// The fencer's supervisor process in a container could not start, or failed later.
     #[error("the fencer's supervisor process cannot run")]
     Supervisor(#[source] std::io::Error),
 }
 
 static VERSION: OnceLock<&'static str> = OnceLock::new();
 
-/// Names the version that the fencer tells its agents. Only the program knows it.
+/// Sets the version that the fencer reports to agents. The executable must supply it, because this
+/// library does not know the release.
 pub fn set_version(version: &'static str) {
     VERSION.get_or_init(|| version);
 }
 
-/// Runs one stage. `launch` returns when the init reported; `keep` when that has ended; `init` when it
-/// was told to quit with nothing running; `exec` only if it failed.
+/// Runs the stage of the fencer that `options` selects.
+///
+/// The *launch* stage returns once init has reported that it is ready, and *keep* once init has
+/// exited. *init* returns when it is asked to quit while no server is running. *exec* returns only
+/// on failure.
 ///
 /// # Errors
-/// [`RunError`]; the launch and exec stages have then already told their reader on stdout.
+/// Returns [`FencerStageError`] if the stage fails. The launch and exec stages have then already
+/// written the error to stdout for the process that started them.
 pub fn run(options: &FencerOptions) -> Result<ExitCode, FencerStageError> {
     match options.stage {
         FencerStage::Launch => launch::run(options)?,

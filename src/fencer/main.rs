@@ -1,5 +1,6 @@
-//! The fencer by itself, for the tests of this crate; in the product it is the hidden verb `fencer`
-//! of `regent`. Called as `regent-fencer fencer <stage> ...`, like the product.
+//! A standalone fencer binary for the tests of this crate. In production, the fencer runs as the
+//! hidden `fencer` subcommand of `regent`. This binary takes the same arguments:
+//! `regent-fencer fencer <stage> ...`.
 
 use std::process::ExitCode;
 

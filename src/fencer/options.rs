@@ -1,75 +1,91 @@
-//! What a stage of the fencer is told on its command line. The fencer writes these arguments itself
-//! (agent to launch, launch to keep, keep to init, init to exec), so there is one parser and one printer,
-//! and the command line of the product only passes them through.
+//! Command-line arguments of the fencer's processes.
+//!
+//! The fencer starts as a chain of stages (launch, keep, init, exec), each a separate process that
+//! generates the arguments of the next. The agent generates those of the first stage. One function
+//! formats the arguments and one parses them; the `regent` command line only passes them through.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// Which part of the work this process does.
+/// The role of a fencer process. All roles run the same binary, and the first argument selects the
+/// role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FencerStage {
-    /// Starts the keeper, reports, ends.
+    /// Starts the supervisor process, reports the result to the agent, and exits.
     Launch,
-    /// Makes the namespace, starts the init, and holds its deadline in the kernel.
+    /// The supervisor process: creates the PID namespace, starts the init process in it, and owns
+    /// the kernel timer that backs up the lease deadline.
     Keep,
-    /// The fencer proper.
+    /// The fencer's main process on a host, normally PID 1 of its namespace. It serves the agent's
+    /// requests and kills the database server at the deadline.
     Init,
-    /// Gives its rights away and becomes the program.
+    /// Drops all privileges and replaces itself with the managed program, normally PostgreSQL.
     Exec,
-    /// The fencer proper, as process 1 of a container that is its own.
+    /// The fencer's main process when it runs as PID 1 of a dedicated container.
     Container,
-    /// The keeper of that fencer.
+    /// The supervisor process in a container. It traces the fencer's main process with `ptrace`, so
+    /// that the kernel kills that process when the supervisor dies.
     Trace,
 }
 
-/// A watchdog that resets the machine (or ends whatever reads the file) unless it is fed.
+/// Settings for a watchdog device, which resets the machine unless the fencer writes to it
+/// regularly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogOptions {
-    /// The device, or in tests a FIFO or file.
+    /// Path of the watchdog device. Tests use a FIFO or a regular file instead.
     pub path: PathBuf,
-    /// Time in milliseconds after the last feeding at which it acts. Must match the device.
+    /// Milliseconds after the last write at which the watchdog resets the machine. This must match
+    /// the timeout configured on the device.
     pub timeout_ms: u64,
 }
 
-/// The arguments of one stage.
+/// The command-line arguments of one fencer process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FencerOptions {
-    /// Which part of the work.
+    /// The role that this fencer process performs.
     pub stage: FencerStage,
-    /// Where socket, receipt and lock live: a directory of this fencer alone, on a disk that keeps
-    /// what fsync acknowledged.
+    /// Directory for the fencer's socket, lock file and stop record. No other fencer may use it,
+    /// and its disk must not lose data that `fsync` has acknowledged.
     pub state_dir: PathBuf,
-    /// Words before the stage's name that lead this program to the fencer: `["fencer"]`.
+    /// The arguments that precede the stage name and select the fencer subcommand of the binary,
+    /// normally `["fencer"]`.
     pub subcommand: Vec<OsString>,
-    /// User to start the program as, by name; needs root.
+    /// Name of the OS user that the managed program runs as. Switching users requires root. `None`
+    /// keeps the fencer's user.
     pub user: Option<String>,
-    /// Launch: make no namespace although it could. Init: why there is none.
+    /// If set, the reason why the fencer cannot guarantee that the server dies with it. Passing a
+    /// reason at launch disables the PID namespace even where one could be created, and in a
+    /// container it disables tracing by the supervisor. The stages also use it to pass on why no
+    /// namespace was created.
     pub weak_reason: Option<String>,
-    /// Optional watchdog (protocol.md A3).
+    /// An optional watchdog device that resets the machine if the fencer stalls. It backs up the
+    /// fencer liveness assumption (A3).
     pub watchdog: Option<WatchdogOptions>,
-    /// Container: the log file that is copied to standard output.
+    /// In a container, the log file to copy to the container's standard output. `None` disables
+    /// copying.
     pub log_file: Option<PathBuf>,
 }
 
-/// What is wrong with the arguments.
+/// An error in the command-line arguments of a fencer process.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FencerOptionsError {
-    /// The name of a stage did not come first.
+    /// The first argument is missing or is not the name of a stage.
     #[error("the first argument must be container, launch, keep, trace, init or exec, not {0:?}")]
     Stage(Option<OsString>),
-    /// An argument that the fencer does not know.
+    /// An argument is not a known option.
     #[error("unknown argument {0:?}")]
     Unknown(OsString),
-    /// An argument came last that needs a value after it, or its value is not readable.
+    /// The value of this option is missing or cannot be parsed.
     #[error("{0} needs a value")]
     Value(&'static str),
-    /// No `--state-dir`.
+    /// The required option `--state-dir` is missing or empty.
     #[error("--state-dir is missing")]
     StateDir,
 }
 
 impl FencerOptions {
-    /// Options of a launch below `state_dir`, with everything else left out.
+    /// Returns options for the launch stage with the given state directory and no optional
+    /// settings.
     pub fn for_launch(state_dir: PathBuf) -> Self {
         Self {
             stage: FencerStage::Launch,
@@ -82,14 +98,14 @@ impl FencerOptions {
         }
     }
 
-    /// The same for another stage.
+    /// Returns a copy of these options with the stage replaced by `stage`.
     #[must_use]
     pub(crate) fn with_stage(&self, stage: FencerStage) -> Self {
         Self { stage, ..self.clone() }
     }
 
-    /// All words after the program's name, such that [`Options::parse`] of what follows the verb
-    /// gives these options again.
+    /// Formats these options as command-line arguments, without the program name. Passing the
+    /// arguments that follow the subcommand to `FencerOptions::parse` returns the same options.
     pub fn to_args(&self) -> Vec<OsString> {
         let mut args = self.subcommand.clone();
         let stage = match self.stage {
@@ -122,10 +138,11 @@ impl FencerOptions {
         args
     }
 
-    /// Reads the words after the verb.
+    /// Parses the command-line arguments that follow the fencer subcommand.
     ///
     /// # Errors
-    /// [`OptionsError`] names the first word that does not fit.
+    /// Returns an `FencerOptionsError` for the first invalid argument, or if `--state-dir` is
+    /// missing.
     pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, FencerOptionsError> {
         let mut words = words.into_iter();
         let first = words.next();
@@ -166,7 +183,8 @@ impl FencerOptions {
             return Err(FencerOptionsError::StateDir);
         }
         if stage == FencerStage::Container && options.subcommand.is_empty() {
-            // People write this command line, and the later stages need the verb.
+            // A container's command line is written by hand and normally omits `--verb`, but the
+            // subcommand is needed to start the later stages.
             options.subcommand.push("fencer".into());
         }
         options.watchdog = path.map(|path| WatchdogOptions { path, timeout_ms });

@@ -1,6 +1,8 @@
-//! What a stage gives away: capabilities, the user it runs as, and what it asks the kernel for so
-//! that memory pressure or a debugger cannot stop it. The capability to make a namespace is used
-//! once and is gone before the program starts (protocol.md E1).
+//! Drops the privileges of the fencer's processes (Linux capabilities and the user id), and
+//! protects those processes from memory pressure and debuggers.
+//!
+//! The capability to create a PID namespace, which the process containment rule (E1) needs, is used
+//! once and is dropped before the managed program starts.
 
 use std::ffi::CString;
 use std::io;
@@ -15,7 +17,8 @@ use rustix::thread::{
 
 const OOM_SCORE_ADJ: &str = "/proc/self/oom_score_adj";
 
-/// Keeps only `keep` of the capabilities this process has, and hands on none.
+/// Drops every capability of this process that is not in `keep`. Also clears the ambient and
+/// inheritable sets, so that child programs inherit no capabilities.
 pub(crate) fn retain_capabilities(keep: CapabilitySet) -> io::Result<()> {
     clear_ambient_capability_set()?;
     let have = capabilities(None)?;
@@ -26,40 +29,45 @@ pub(crate) fn retain_capabilities(keep: CapabilitySet) -> io::Result<()> {
     Ok(())
 }
 
-/// What an init that runs as root must keep: it kills and starts processes of another user, and
-/// reads and writes a state directory that may be that user's. An unprivileged init has none of
-/// these and keeps none.
+/// Returns the capabilities that the fencer's init process must retain.
+///
+/// When it runs as root, it must start and kill processes of another user, and access a state
+/// directory that this user may own. When it runs unprivileged, it retains no capabilities.
 pub(crate) fn init_capabilities() -> CapabilitySet {
     if nix::unistd::geteuid().is_root() {
         CapabilitySet::KILL
             | CapabilitySet::SETUID
             | CapabilitySet::SETGID
             | CapabilitySet::DAC_OVERRIDE
-            // What is locked from now on counts against a limit without it: forks would fail.
+            // Without this capability, pages locked from now on would count against the
+            // locked-memory limit, and `fork` would fail.
             | CapabilitySet::IPC_LOCK
     } else {
         CapabilitySet::empty()
     }
 }
 
-/// Which of its pages a process keeps in memory.
+/// Selects the pages that a fencer process locks in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemoryLockScope {
-    /// All: it must not wait for a disk, whatever it has to do next.
+    /// Lock all pages, for a process that must never wait for the disk, whichever code it runs
+    /// next.
     All,
-    /// Those that it has used: it does the same thing over and over.
+    /// Lock pages as they are first used, which is enough for a process that only repeats one small
+    /// loop.
     Touched,
 }
 
-/// Helps the fencer to run when all else is stuck, as far as this process may. Call it before the
-/// rights are given away.
+/// Makes a best effort to keep this process running when the host is overloaded: exempts it from
+/// the OOM killer and locks its pages in memory. Call this before dropping privileges.
 ///
-/// Its pages stay in memory only where the right to that is unlimited. Under a limit a later
-/// allocation would fail, which is worse than a page fault. The process is made not dumpable: then
-/// the programs that it starts, which may run as the same user, cannot trace it.
+/// Pages are locked only if the process has CAP_IPC_LOCK. Without that capability a limit applies
+/// and a later allocation could fail, which is worse than a page fault. The process is also marked
+/// as not dumpable, so that the programs it starts cannot trace it even if they run as the same
+/// user.
 ///
-/// Returns the former `oom_score_adj`. A child inherits the new one, and [`soften`] gives it the
-/// former back.
+/// Returns the previous `oom_score_adj`, or `None` if it could not be read. A child inherits the
+/// new value and uses `restore_oom_score` to restore the previous one.
 pub(crate) fn harden_process(pages: MemoryLockScope) -> Option<String> {
     let before = std::fs::read_to_string(OOM_SCORE_ADJ).ok();
     let _ = std::fs::write(OOM_SCORE_ADJ, "-1000");
@@ -72,14 +80,17 @@ pub(crate) fn harden_process(pages: MemoryLockScope) -> Option<String> {
     before
 }
 
-/// Undoes for the program what it inherits of [`harden`].
+/// Restores the `oom_score_adj` that `harden_process` returned, so that the managed program does
+/// not inherit the fencer's exemption from the OOM killer.
 pub(crate) fn restore_oom_score(oom_score_adj: &str) {
     let _ = std::fs::write(OOM_SCORE_ADJ, oom_score_adj.trim());
 }
 
-/// Keeps no capability, now and after an exec. An exec gives all of them back to root unless it is
-/// told not to. For a program of another user it is not told: that would break the program's
-/// set-uid helpers.
+/// Drops all capabilities, and ensures that root does not regain them through `exec`.
+///
+/// By default, `exec` gives all capabilities back to root, so for root this function sets the
+/// secure bits that prevent it. It does not set them for other users, because that would break the
+/// program's setuid helpers.
 pub(crate) fn drop_all_capabilities() -> io::Result<()> {
     if nix::unistd::geteuid().is_root() {
         set_capabilities_secure_bits(
@@ -89,7 +100,8 @@ pub(crate) fn drop_all_capabilities() -> io::Result<()> {
     retain_capabilities(CapabilitySet::empty())
 }
 
-/// Becomes `name`, with its groups, and with no way back.
+/// Permanently switches this process to the OS user `name` and that user's groups. Does nothing if
+/// the process already runs as that user.
 pub(crate) fn become_user(name: &str) -> io::Result<()> {
     let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("there is no user {name}"));
     let user = User::from_name(name).map_err(io::Error::from)?.ok_or_else(unknown)?;

@@ -1,5 +1,10 @@
-//! The receipt: what the fencer leaves on disk about an end. A later agent can read it though the
-//! fencer is gone (protocol.md E2). It is written whole and fsynced before any agent is told of it.
+//! The stop record: a file in which the fencer records that all managed processes have exited, and
+//! why.
+//!
+//! The record outlives the fencer, so that a later agent can learn how the server stopped, as the
+//! agent takeover rule (E2) requires. Under the durable fencer record rule (F3), the record is
+//! written completely and fsynced before any agent is notified. Otherwise an agent could act on a
+//! stop of which no evidence remains after a crash.
 
 use std::path::Path;
 
@@ -11,93 +16,107 @@ use serde::{Deserialize, Serialize};
 use crate::two_slot;
 use crate::wire::{Containment, StopMode};
 
-/// Name of the file in the state directory.
+/// Name of the file in the state directory that holds the last stop record.
 pub const STOP_RECORD_FILE: &str = "receipt";
 
-/// How a process ended.
+/// The exit code or fatal signal of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramExit {
-    /// It ended by itself, with this code.
+    /// The process exited with this exit code.
     Code(i32),
-    /// This signal ended it.
+    /// The process was killed by the signal with this number.
     Signal(i32),
 }
 
-/// Why everything was ended. When several apply, the deadline wins, since it latches.
+/// The reason why all managed processes were terminated. If several reasons apply, `Deadline` takes
+/// precedence, because a restarted fencer must know that the lease expired and cannot be used
+/// again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TerminationReason {
-    /// The deadline was reached.
+    /// The lease deadline expired.
     Deadline,
-    /// The agent asked.
+    /// A stop was requested with this mode, normally by the agent.
     Stop(StopMode),
-    /// The program ended by itself.
+    /// The managed program exited without a stop request.
     PostmasterExit,
-    /// The agent ended the namespace through the init's pidfd, and wrote this itself. In a container
-    /// the next fencer writes it.
+    /// The fencer itself was killed or died, so another process wrote this record. On a host, the
+    /// agent writes it, for example after killing the namespace through the pidfd of PID 1. In a
+    /// container, the next fencer writes it.
     NamespaceKilled,
 }
 
-/// What "nothing runs" rests on.
+/// The evidence for a stop record's claim that no managed process is still running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TerminationProof {
-    /// Pid 1 saw that its PID namespace has no other process, or the end of that pid 1 was seen.
+    /// Conclusive evidence: PID 1 found no other process in its PID namespace, or PID 1 is known to
+    /// have exited, which kills the whole namespace.
     Namespace,
-    /// No child and no descendant was found, but a namespace would have been sure.
+    /// Inconclusive evidence. Either there was no PID namespace and a search merely found no
+    /// remaining descendants, or a fencer in a container could not prove that its predecessor has
+    /// exited.
     Weak,
-    /// A process could not be killed in time, so the init ended itself. The receipt is true once
-    /// the end of that init has been seen ([`crate::client::await_end`]).
+    /// A process could not be killed in time, so the fencer's init process (PID 1) exited to make
+    /// the kernel destroy the namespace. The record is valid only after that exit has been observed
+    /// with `client::await_fencer_exit`.
     EndOfInit,
 }
 
-/// One end of everything.
+/// A durable record that all processes started by the fencer have exited, with the reason, the
+/// evidence and the timing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRecord {
-    /// Rises by one with each receipt of this state directory; starts at one.
+    /// Sequence number of this record in its state directory. It starts at 1 and increases by 1
+    /// with each record.
     pub sequence: u64,
-    /// Boot of the machine the instants belong to.
+    /// The kernel's boot id. The clock readings in this record are meaningful only within that
+    /// boot.
     pub boot_id: String,
-    /// The run of the fencer.
+    /// Random identifier of the fencer process that this record is about.
     pub fencer: Nonce,
-    /// Highest epoch it was armed with.
+    /// The highest lease epoch that the fencer is known to have accepted.
     pub epoch: Epoch,
-    /// Highest number in it.
+    /// The highest renewal number that the fencer is known to have accepted in `epoch`.
     pub number: RenewalNumber,
-    /// Why.
+    /// The reason why the processes were terminated.
     pub reason: TerminationReason,
-    /// How the program ended; `None` if none ran, or if its end was not seen.
+    /// Exit status of the managed program. `None` if no program was running or its exit was not
+    /// observed.
     pub exit: Option<ProgramExit>,
-    /// What the fencer's own end was worth.
+    /// Whether the managed processes were guaranteed to die with the fencer.
     pub protection: Containment,
-    /// What this receipt rests on.
+    /// The evidence that no managed process is still running.
     pub proof: TerminationProof,
-    /// When the program was started; `None` if none ran.
+    /// The time at which the managed program was started. `None` if no program was running or the
+    /// time is unknown.
     pub started_at: Option<ClockReading>,
-    /// When the killing began.
+    /// The time at which killing the managed processes began.
     pub killed_at: ClockReading,
-    /// When nothing was left.
+    /// The time at which no managed process was found to remain.
     pub ended_at: ClockReading,
 }
 
 impl StopRecord {
-    /// Whether it proves that nothing is left, to an agent on the machine whose boot this is. What was
-    /// seen in another boot is of another run than the last, or of another machine whose disk this is an
-    /// image of, and that one may run on.
+    /// True if this record proves to an agent running in the boot `boot_id` that no managed process
+    /// remains.
+    ///
+    /// A record from another boot proves nothing. It may describe an earlier run of the server, or
+    /// this disk may be an image of another machine on which the server is still running.
     pub fn proves_termination(&self, boot_id: &str) -> bool {
         let here = self.boot_id == boot_id || leaves_out(Mutant::ProofOfThisBoot);
         self.proof == TerminationProof::Namespace && here
     }
 }
 
-/// Why a receipt could not be read.
+/// The reason why the last stop record could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum StopRecordError {
-    /// The file is there but cannot be read.
+    /// The file exists but cannot be read, or both copies of the record in it are damaged.
     #[error(
         "cannot read the record of the last server stop (the file `receipt` in the state \
          directory)"
     )]
     Read(#[source] std::io::Error),
-    /// It is not a receipt.
+    /// The content of the file cannot be parsed as a stop record.
     #[error(
         "the record of the last server stop (the file `receipt` in the state directory) is \
          damaged"
@@ -105,16 +124,17 @@ pub enum StopRecordError {
     Damaged(#[source] serde_json::Error),
 }
 
-/// The last receipt below `state_dir`; `None` if there never was one.
+/// Reads the last stop record from `state_dir`. Returns `None` if no record has been written there.
 ///
 /// # Errors
-/// [`ReceiptError`]: a receipt is there and says nothing, so nothing is known.
+/// Fails if the file exists but is unreadable or damaged. The caller then cannot know how the last
+/// server stopped.
 pub fn read_stop_record(state_dir: &Path) -> Result<Option<StopRecord>, StopRecordError> {
     let found = two_slot::read(state_dir, STOP_RECORD_FILE).map_err(StopRecordError::Read)?;
     found.map(|bytes| serde_json::from_slice(&bytes).map_err(StopRecordError::Damaged)).transpose()
 }
 
-/// Puts `receipt` on disk.
+/// Replaces the stop record in `state_dir`, and returns once the new record is flushed to disk.
 pub(crate) fn write(state_dir: &Path, receipt: &StopRecord) -> std::io::Result<()> {
     two_slot::write(state_dir, STOP_RECORD_FILE, &crate::wire::encode_line(receipt))
 }

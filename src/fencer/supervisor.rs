@@ -1,25 +1,28 @@
-//! The keep stage: makes the PID namespace, starts the init in it, and then stays as its parent to
-//! hold a deadline that the kernel keeps by itself (protocol.md A3).
+//! The supervisor process (the `keep` stage). It creates the PID namespace, starts the fencer's
+//! init process as PID 1 in that namespace, and remains its parent. The supervisor owns a kernel
+//! timer that stops PostgreSQL even if both the agent and the fencer stall, which removes the need
+//! for the fencer liveness assumption (A3).
 //!
 //! ```text
-//!  launch ──> keeper ──unshare(CLONE_NEWPID), fork──> init = pid 1 of the namespace ──> postgres
-//!               │ timer on CLOCK_BOOTTIME               │ PR_SET_PDEATHSIG = SIGKILL
-//!               └ its signal: SIGKILL to the keeper     └ its end is the end of the namespace
+//!  launch ──> supervisor ──unshare(CLONE_NEWPID), fork──> init (PID 1) ──> postgres
+//!               │ timer on CLOCK_BOOTTIME                  │ PR_SET_PDEATHSIG = SIGKILL
+//!               └ on expiry: SIGKILL to the supervisor     └ its exit ends the namespace
 //! ```
 //!
-//! At the deadline the kernel ends the keeper. With the keeper it ends the init, and with the init
-//! everything else. None of these processes has to run for it: all may be stopped, traced, or in a
-//! frozen cgroup.
+//! When the timer expires, the kernel kills the supervisor. That kills the init process, which in
+//! turn kills everything else in the namespace. None of these processes has to be scheduled for
+//! this to work: they may all be stopped, traced, or in a frozen cgroup.
 //!
-//! Only the process that owns such a timer can move it. So the init asks, and the keeper answers
-//! once the timer is moved. If the timer cannot be moved, there is no answer, and the earlier
-//! deadline stands.
+//! Only the process that owns such a timer can change it. The init process therefore sends a
+//! request, and the supervisor replies once the timer is set. If the timer cannot be set, the
+//! supervisor sends no reply and the previous deadline stays in force.
 //!
-//! The end of the keeper is the end of PostgreSQL. So the keeper does one thing only: it serves the
-//! init. It allocates nothing once the init is ready. The only capability that it then has is the
-//! one to stay in memory.
+//! Because PostgreSQL dies with the supervisor, the supervisor does nothing except serve these
+//! requests. Once the init process is ready, the supervisor allocates no memory and keeps only the
+//! capability to lock its pages in memory.
 //!
-//! Without a namespace there is no keeper: its end would only hide the descendants of the init.
+//! Without a PID namespace, no supervisor stays behind. Killing the init process would then leave
+//! its descendants running, and would only make them impossible to find.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -41,20 +44,23 @@ use crate::options::{FencerOptions, FencerStage};
 use crate::privileges::{self, MemoryLockScope};
 use crate::{cgroup, launch};
 
-/// Where an instant is asked for: no deadline.
+/// The value of a deadline, in a request to the supervisor process, that means "no deadline".
 pub(crate) const NO_DEADLINE: u64 = u64::MAX;
 
-/// What the init asks for. The keeper sends the same bytes back when its timer is set.
+/// A request from the fencer's init process to set the supervisor's kernel timer. The supervisor
+/// confirms the request by sending the same bytes back once the timer is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TimerRequest {
-    /// Rises with each ask of one init, so that an answer says which one it is for.
+    /// Sequence number, incremented for each request, so that the init process can match a
+    /// confirmation to its request.
     pub(crate) sequence: u64,
-    /// CLOCK_BOOTTIME in microseconds, or [`NEVER`].
+    /// The deadline as an absolute CLOCK_BOOTTIME value in microseconds, or `NO_DEADLINE` to clear
+    /// the timer.
     pub(crate) deadline_us: u64,
 }
 
 impl TimerRequest {
-    /// Length of one message in bytes.
+    /// Length of one encoded request in bytes.
     pub(crate) const ENCODED_BYTES: usize = 16;
 
     pub(crate) fn encode(self) -> [u8; Self::ENCODED_BYTES] {
@@ -70,7 +76,7 @@ impl TimerRequest {
     }
 }
 
-/// A timer whose end is the end of this process.
+/// A kernel timer on CLOCK_BOOTTIME that sends SIGKILL to this process when it expires.
 pub(crate) struct KillTimer(Timer);
 
 impl KillTimer {
@@ -80,9 +86,11 @@ impl KillTimer {
         Ok(Self(timer))
     }
 
-    /// A deadline that is past ends this process at once.
+    /// Sets the timer to expire at `until_us` (absolute CLOCK_BOOTTIME, in microseconds), or clears
+    /// it if the value is `NO_DEADLINE`. A deadline in the past kills this process immediately.
     pub(crate) fn set(&mut self, until_us: u64) -> nix::Result<()> {
-        // To the kernel, zero is none.
+        // The kernel treats an expiry time of zero as "clear the timer", so a real deadline must be
+        // at least 1.
         let until_us = if until_us == NO_DEADLINE { 0 } else { until_us.max(1) };
         let until =
             TimeSpec::from_duration(Duration::from_micros(regent_faults::kernel_us(until_us)));
@@ -90,13 +98,16 @@ impl KillTimer {
     }
 }
 
-/// The timer, and the line on which it is moved.
+/// State of the supervisor process: the kernel timer, and the socket on which the init process
+/// sends requests to change that timer.
 struct FencerSupervisor {
     timer: KillTimer,
     init_socket: UnixStream,
 }
 
-/// Starts the init; with a namespace, returns when that has ended.
+/// Runs the supervisor stage: starts the fencer's init process and reports the result on stdout. If
+/// a PID namespace and a kernel timer could be created, it then serves timer requests and returns
+/// only after the init process has exited.
 pub(crate) fn run(options: &FencerOptions) -> Result<(), LaunchError> {
     let mut supervised = None;
     let report = start_init(options).map(|(report, init, supervisor)| {
@@ -107,7 +118,8 @@ pub(crate) fn run(options: &FencerOptions) -> Result<(), LaunchError> {
     if let Some((mut supervisor, mut init)) = supervised {
         launch::detach_stdout();
         supervisor.serve();
-        // The init has closed its files, so it ends. Its namespace ends first, which takes time.
+        // The init process has closed its socket, so it is exiting. The wait can take a while,
+        // because the kernel first kills every other process in the namespace.
         let _ = init.wait();
     }
     Ok(())
@@ -117,19 +129,21 @@ fn start_init(
     options: &FencerOptions,
 ) -> Result<(StartupReport, Child, Option<FencerSupervisor>), LaunchError> {
     let step = |step| move |source: io::Error| LaunchError::Step { step, source };
-    // A terminal that hangs up or a unit that is stopped must not end it.
+    // Block all signals, so that a terminal hangup or the stop of a systemd unit cannot kill the
+    // supervisor, and PostgreSQL with it.
     SigSet::all().thread_block().map_err(|e| step("signal mask")(e.into()))?;
     rustix::process::setsid().map_err(|e| step("own session")(e.into()))?;
     let _ = rustix::thread::set_name(c"regent-keeper");
     let mut init = options.with_stage(FencerStage::Init);
     if init.weak_reason.is_none() {
-        // From here on the next process this one starts is pid 1 of a new namespace.
+        // After `unshare`, the next child of this process becomes PID 1 of a new PID namespace.
         if let Err(error) = unshare(CloneFlags::CLONE_NEWPID) {
             init.weak_reason = Some(format!("no PID namespace: {}", error.desc()));
         }
     }
     if let Err(error) = cgroup::enter_fencer_cgroup() {
-        // The agent's limits then hold for fencer and database, too. No proof relies on the cgroup.
+        // Not fatal: the fencer and the database then share the agent's resource limits. No fencing
+        // proof depends on the cgroup.
         eprintln!("cannot create a cgroup for the fencer: {error}");
     }
     let (supervisor, stdin) = match init.weak_reason {
@@ -143,7 +157,8 @@ fn start_init(
         },
     };
     let mut child = spawn_stage(&init, stdin)?;
-    // Only after the fork: the init notes the value that it finds, and gives it to the program.
+    // Harden this process only after the fork. The init process saves the `oom_score_adj` that it
+    // inherits and restores it for the managed program, so it must inherit the original value.
     privileges::harden_process(MemoryLockScope::Touched);
     if let Err(error) = privileges::retain_capabilities(CapabilitySet::IPC_LOCK) {
         let _ = child.kill();
@@ -151,8 +166,8 @@ fn start_init(
         return Err(step("giving up capabilities")(error));
     }
     let report = match await_startup(&mut child, STARTUP_TIMEOUT)? {
-        // The host knows the init by the pid that fork gave, not by the one that the init read of
-        // itself.
+        // Report the PID returned by the fork, which identifies the init process on the host,
+        // instead of the PID that the init process read for itself.
         StartupReport::Ready { .. } => {
             StartupReport::Ready { pid: i32::try_from(child.id()).unwrap_or(0) }
         }
@@ -162,18 +177,20 @@ fn start_init(
 }
 
 impl FencerSupervisor {
-    /// The other end of the line is the init's.
+    /// Creates the kernel timer and a socket pair. Returns the supervisor together with the socket
+    /// end that must be passed to the init process.
     fn new() -> io::Result<(Self, UnixStream)> {
         let timer = KillTimer::new()?;
         let (init_socket, other) = UnixStream::pair()?;
         Ok((Self { timer, init_socket }, other))
     }
 
-    /// Moves the timer as it is asked to, until the init closes its end.
+    /// Applies each timer request from the init process, until the init process closes the socket.
     fn serve(&mut self) {
         let mut request = [0; TimerRequest::ENCODED_BYTES];
         while self.init_socket.read_exact(&mut request).is_ok() {
-            // An ask is answered only if the timer was moved.
+            // Confirm a request only if the timer was really set, because the init process relies
+            // on the confirmation.
             let moved = self.timer.set(TimerRequest::decode(request).deadline_us).is_ok();
             if moved && self.init_socket.write_all(&request).is_err() {
                 return;

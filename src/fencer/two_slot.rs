@@ -1,17 +1,19 @@
-//! A small record that is kept twice in one file and overwritten in place.
+//! Crash-safe storage for one small record, which is stored twice in the same file and overwritten
+//! in place.
 //!
-//! A promise waits for its disk in the middle of a role change. Replacing a file costs three commits of
-//! a file system's journal (the new file, its name, its directory); overwriting blocks that are there
-//! already costs one flush of data. So the file is made once, at its full size, and holds two slots:
+//! Records such as an agent's durable promise are written in the middle of a failover or
+//! switchover, so write latency matters. Replacing a file costs three commits of the file system's
+//! journal (the new file, its name and its directory), whereas overwriting existing blocks costs
+//! one data flush. The file is therefore created once at its full size, with two slots:
 //!
 //! ```text
 //!   slot 0                                slot 1
-//!   magic  serial  length  crc  record    the same
+//!   magic  serial  length  crc  record    (same layout)
 //! ```
 //!
-//! Each change is written and flushed to the lesser of the two, and then to the other. At any instant
-//! one of them is whole: after a power cut the record is the old one or the new one. A slot that rots
-//! later has its twin.
+//! Each update is written and flushed first to the older or damaged slot, and then to the other
+//! slot. One slot is therefore intact at all times, and after a power failure the file holds either
+//! the old or the new record. If one slot is corrupted later, the other still has the record.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind};
@@ -19,11 +21,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const MAGIC: [u8; 8] = *b"regent02";
-/// Magic, serial, length, checksum of these two and the record.
+/// Size in bytes of a slot's header: the magic, the serial number, the record length, and a
+/// checksum over the serial number, the length and the record.
 const HEADER_BYTES: usize = 24;
-/// Slots begin where a disk's sectors and a memory's pages do: a torn one leaves the other alone.
+/// Slots are aligned to this many bytes, so that they never share a disk sector or memory page. A
+/// torn write to one slot then cannot damage the other.
 const SLOT_ALIGNMENT_BYTES: usize = 4096;
-/// Nothing that is kept so is larger.
+/// Maximum size of one slot in bytes. A larger file or record is rejected.
 const MAX_SLOT_BYTES: usize = 16 << 20;
 
 struct RecordSlot<'a> {
@@ -52,7 +56,8 @@ fn decode(slot: &[u8]) -> Option<RecordSlot<'_>> {
     sound.then_some(RecordSlot { serial, record })
 }
 
-/// A slot of `bytes`, filled up with nothing; none when the record does not fit.
+/// Encodes a slot and pads it with zeros to a length of `bytes`. Returns `None` if the record does
+/// not fit.
 fn encode(serial: u64, record: &[u8], bytes: usize) -> Option<Vec<u8>> {
     let length = u32::try_from(record.len()).ok()?;
     let mut slot = Vec::with_capacity(bytes);
@@ -68,7 +73,7 @@ fn encode(serial: u64, record: &[u8], bytes: usize) -> Option<Vec<u8>> {
     Some(slot)
 }
 
-/// Both slots of a file's content.
+/// Decodes both slots from the content of a file. A damaged slot is returned as `None`.
 fn decode_slots(content: &[u8]) -> [Option<RecordSlot<'_>>; 2] {
     let (first, second) = content.split_at(content.len() / 2);
     [decode(first), decode(second)]
@@ -88,10 +93,12 @@ fn read_file(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The record that `name` in `dir` holds; `None` if there is no such file.
+/// Reads the newest intact record from the file `name` in `dir`. Returns `None` if the file does
+/// not exist.
 ///
 /// # Errors
-/// It cannot be read, or neither slot is whole: then nothing is known of what was written there.
+/// Fails if the file cannot be read or both slots are damaged. The caller then cannot know what was
+/// last written.
 pub fn read(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     let Some(content) = read_file(dir, name)? else { return Ok(None) };
     let damaged = || {
@@ -100,21 +107,25 @@ pub fn read(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     newest_slot(&content).map(|slot| Some(slot.record.to_vec())).ok_or_else(damaged)
 }
 
-/// Makes `record` what `name` in `dir` holds, and returns when the disk has it. One writer at a time.
+/// Stores `record` in the file `name` in `dir`, and returns once it is flushed to disk. The caller
+/// must ensure that there is only one writer at a time.
 ///
 /// # Errors
-/// The disk's: the record is then the old one or the new one.
+/// Fails on an I/O error or if the record is too large. The file then holds either the old or the
+/// new record.
 pub fn write(dir: &Path, name: &str, record: &[u8]) -> io::Result<()> {
     let content = read_file(dir, name)?.unwrap_or_default();
     let (bytes, old) = (content.len() / 2, decode_slots(&content));
     let serials = old.map(|slot| slot.map(|slot| slot.serial));
     let serial = serials.iter().flatten().max().map_or(1, |last| last.saturating_add(1));
-    // What is not one of these files, or too small, is replaced whole.
+    // Replace the whole file if it is missing, has no valid slot, or has slots too small for this
+    // record.
     match (serials, encode(serial, record, bytes)) {
         ([None, None], _) | (_, None) => create_file(dir, name, serial, record),
         (_, Some(slot)) => {
             let file = OpenOptions::new().write(true).open(dir.join(name))?;
-            // The one that is whole and newer stays so until the other is.
+            // Overwrite the older or damaged slot first, so that the newest intact copy survives a
+            // crash during this write.
             let older_slot = usize::from(serials[0] > serials[1]);
             for at in [older_slot, 1 - older_slot] {
                 file.write_all_at(&slot, (at * bytes) as u64)?;
@@ -126,7 +137,8 @@ pub fn write(dir: &Path, name: &str, record: &[u8]) -> io::Result<()> {
 }
 
 fn create_file(dir: &Path, name: &str, serial: u64, record: &[u8]) -> io::Result<()> {
-    // Room for twice as much, so that what grows is not made anew each time.
+    // Allocate twice the required size, so that a growing record does not force a new file on every
+    // write.
     let bytes = (2 * (HEADER_BYTES + record.len())).next_multiple_of(SLOT_ALIGNMENT_BYTES);
     let slot = encode(serial, record, bytes).filter(|slot| slot.len() <= MAX_SLOT_BYTES);
     let slot = slot.ok_or(ErrorKind::FileTooLarge)?;

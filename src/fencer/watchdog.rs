@@ -1,13 +1,17 @@
-//! Feeds a watchdog until `deadline - its timeout`, and no longer (protocol.md A3). If the fencer
-//! is stopped, or the kernel no longer runs it, the watchdog resets the machine before the deadline
-//! is over.
+//! Feeds a watchdog device, which resets the machine if the fencer stalls. This backs up the fencer
+//! liveness assumption (A3).
 //!
-//! The device's timeout must already be set to what the options name. Setting it here would need an
-//! ioctl, and a device that no operator configured should not be trusted with a default.
+//! While a server runs, the fencer feeds the watchdog only until one watchdog timeout before the
+//! lease deadline. If the fencer is then stopped or no longer scheduled, the machine is reset by
+//! the time the deadline passes.
 //!
-//! A fencer that was killed leaves the watchdog counting. Its agent must launch the next fencer
-//! within the timeout, and that one feeds the watchdog again. Otherwise the machine is reset
-//! although nothing runs.
+//! The operator must already have set the device's timeout to the value given in the options.
+//! Setting it here would need an ioctl, and the default of a device that nobody configured should
+//! not be trusted.
+//!
+//! If the fencer is killed, the watchdog keeps counting down. The agent must launch a new fencer
+//! within the timeout, so that feeding resumes. Otherwise the machine is reset even though no
+//! server is running.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -18,10 +22,11 @@ use regent_core::time::ClockReading;
 use crate::lease::FencerLease;
 use crate::options::WatchdogOptions;
 
-/// Feedings in each timeout.
+/// Number of times that the watchdog is fed during one watchdog timeout.
 const FEEDS_PER_TIMEOUT: u64 = 4;
 
-/// An open watchdog. Dropping it without [`Watchdog::close`] leaves it running, on purpose.
+/// An open watchdog device. Dropping this value without calling `Watchdog::close` deliberately
+/// leaves the countdown running, so that a failed fencer still causes a reset.
 pub(crate) struct Watchdog {
     file: File,
     timeout_us: u64,
@@ -30,7 +35,8 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     pub(crate) fn open(options: &WatchdogOptions) -> io::Result<Self> {
-        // Opened for reading too, so that the opening of a FIFO does not wait for a reader.
+        // Open for reading as well, so that opening a FIFO (used in tests) does not block until a
+        // reader appears.
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -41,9 +47,12 @@ impl Watchdog {
         Ok(Self { file, timeout_us, last_fed_at_us: None })
     }
 
-    /// Feeds the watchdog if it is time to and allowed. Returns in how many microseconds to call
-    /// this again. If nothing is `alive`, nothing can outlive the deadline, and the watchdog is
-    /// always fed.
+    /// Feeds the watchdog if the feeding interval has elapsed, and returns the microseconds until
+    /// the next call is due.
+    ///
+    /// While managed processes are `alive`, the watchdog is not fed if the lease has expired or has
+    /// less than one watchdog timeout left. If no process is alive, nothing can outlive the
+    /// deadline, so feeding is always allowed.
     pub(crate) fn feed_if_due(
         &mut self,
         lease: &FencerLease,
@@ -63,7 +72,8 @@ impl Watchdog {
         every
     }
 
-    /// Orderly end: the magic byte tells the driver to stop counting.
+    /// Disables the watchdog during a clean shutdown. Writing the magic character `V` before
+    /// closing the device tells the driver to stop the countdown.
     pub(crate) fn close(mut self) {
         let _ = self.file.write_all(b"V");
     }

@@ -1,15 +1,16 @@
-//! The words between agent and fencer: one JSON object a line, each way, over a Unix socket. An
-//! agent says [`Request::Hello`] first; each request gets one [`Message::Reply`]; a connection that
-//! watches also gets [`Message::Event`]s.
+//! The protocol between the agent and the fencer: one JSON object per line in each direction, over
+//! a Unix socket. The agent sends `FencerRequest::Hello` first. Each request gets one
+//! `FencerMessage::Reply`, and a connection that subscribed to events also gets
+//! `FencerMessage::Event` messages.
 //!
-//! Everything read here may be hostile: lines are bounded, and a line that is not a request ends
-//! its connection, never the fencer.
+//! The fencer treats all input as untrusted. Lines have a maximum length, and an invalid request
+//! closes its connection but never stops the fencer.
 //!
-//! A fencer outlives its agent, so the two may be of neighbouring releases, and either one may be
-//! the older. Both sides pass over fields that they do not know. So these types grow by fields with
-//! `#[serde(default)]`, and the default says what a release without the field does. They never grow
-//! by a new value of an enum in a [`Status`], a [`Receipt`] or an [`Event`]: an older agent could
-//! not read the message at all.
+//! A fencer outlives its agent, so the two may come from adjacent releases, and either may be the
+//! older one. Both sides ignore unknown fields. Extend these types only by adding fields with
+//! `#[serde(default)]`, where the default describes the behavior of a release without the field.
+//! Never add a variant to an enum that appears in `Status`, `Receipt` or `Event`, because an older
+//! agent could not parse the message at all.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -23,27 +24,31 @@ use crate::receipt::{ProgramExit, StopRecord};
 
 pub use regent_core::agent::right::FencerDeadline;
 
-/// Most bytes of one line. Below the 64 KiB of a pipe, so that handing a start command to the exec
-/// stage can never block the init.
+/// Maximum length of one protocol line in bytes. It is below the 64 KiB capacity of a pipe, so that
+/// the fencer never blocks when it writes a start command to the exec stage.
 pub const MAX_LINE_BYTES: usize = 48 * 1024;
 
-/// Names one start of the agent. The start with the higher `boot_count` is in command. Of two equal
-/// ones it is the first that spoke: an agent whose disk went back in time must not take over.
+/// Identifies one run of the agent process. The fencer obeys the agent with the highest
+/// `boot_count`. If two agents have the same count, the one that connected first keeps control, so
+/// that an agent whose disk was rolled back cannot take over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentId {
-    /// The agent's fsynced boot counter (protocol.md B), one higher at each of its starts.
+    /// A counter that the agent increments and fsyncs each time it starts. See the start counter
+    /// rule (B3).
     pub boot_count: u64,
-    /// Its session nonce.
+    /// The random nonce of the agent's session, which distinguishes two agents with the same
+    /// `boot_count`.
     pub nonce: Nonce,
 }
 
-/// Bytes of an argument or path: mostly text, kept whole when they are not.
+/// An argument, path or environment string. It is sent as text if it is valid UTF-8, and otherwise
+/// as raw bytes so that nothing is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum WireOsString {
-    /// Valid UTF-8.
+    /// A value that is valid UTF-8.
     Text(String),
-    /// Anything else.
+    /// A value that is not valid UTF-8.
     Raw(Vec<u8>),
 }
 
@@ -71,320 +76,357 @@ impl From<&WireOsString> for OsString {
     }
 }
 
-/// What bounds the life of a program that is about to start.
+/// The lease deadline, if any, under which a program is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartDeadline {
-    /// A lease: killed at its deadline.
+    /// The fencer kills the program when the deadline of this lease expires.
     Until(FencerDeadline),
-    /// None: only for what cannot serve writes (standby.signal on disk) or under a committed pause.
+    /// No deadline. Use this only for a server that cannot accept writes (`standby.signal` exists),
+    /// or during a maintenance pause that the Raft log has committed.
     Unbound,
 }
 
-/// A program to start. It gets nothing of the fencer's own environment.
+/// Describes a program for the fencer to start. The program inherits none of the fencer's
+/// environment variables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartCommand {
-    /// Absolute path of the program.
+    /// Absolute path of the executable.
     pub program: WireOsString,
-    /// Its arguments, without its own name.
+    /// Command-line arguments, not including the program name.
     pub args: Vec<WireOsString>,
-    /// Its whole environment.
+    /// The program's complete environment, as pairs of name and value.
     pub env: Vec<(WireOsString, WireOsString)>,
-    /// Its working directory.
+    /// The program's working directory.
     pub dir: WireOsString,
-    /// File its stdout and stderr are appended to; made if missing.
+    /// The file to which the program's stdout and stderr are appended. It is created if it does not
+    /// exist.
     pub log: WireOsString,
-    /// What bounds its life.
+    /// The lease deadline, if any, at which the fencer kills the program.
     pub bound: StartDeadline,
-    /// Sequence number of the last receipt, zero if there is none. An agent that starts the next
-    /// program must have read how the one before ended.
+    /// Sequence number of the last stop record, or zero if there is none. The fencer refuses any
+    /// other value, which ensures that the agent knows how the previous program stopped before it
+    /// starts the next one.
     pub acknowledges: u64,
 }
 
-/// How to stop. The values are PostgreSQL's; other programs see the signals.
+/// Selects how the fencer stops the managed program. `Fast` and `Immediate` are PostgreSQL's
+/// shutdown modes; other programs simply receive the corresponding signals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StopMode {
-    /// SIGINT to the postmaster: sessions are ended, a shutdown checkpoint is written.
+    /// Sends SIGINT to the postmaster, which terminates all sessions and writes a shutdown
+    /// checkpoint.
     Fast,
-    /// SIGQUIT to the postmaster: ends without a checkpoint.
+    /// Sends SIGQUIT to the postmaster, which exits without a checkpoint.
     Immediate,
-    /// Everything is killed at once.
+    /// Kills all managed processes immediately with SIGKILL.
     Kill,
-    /// SIGTERM, for other programs than PostgreSQL. A fencer of release 0.2.0 does not know it.
+    /// Sends SIGTERM, for programs other than PostgreSQL. A fencer of release 0.2.0 does not
+    /// support this mode.
     Terminate,
 }
 
-/// The process that a signal is for.
+/// The process to which the fencer should send a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SignalTarget {
-    /// The program that was started.
+    /// The main process of the program that the fencer started.
     Postmaster,
-    /// A process by its pid *as seen inside*, which is what PostgreSQL itself reports (for example
-    /// `pg_stat_activity.pid`).
+    /// The process with this PID inside the fencer's PID namespace. These are the PIDs that
+    /// PostgreSQL itself reports, for example in `pg_stat_activity.pid`.
     Inside(i32),
 }
 
-/// Signals the agent may send. Killing has its own request, so that a receipt is written.
+/// The signals that the agent may ask the fencer to send. SIGKILL is not among them: killing goes
+/// through `FencerRequest::Stop`, so that a stop record is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerSignal {
-    /// SIGHUP: read the configuration again.
+    /// SIGHUP: makes the server reload its configuration.
     Reload,
-    /// SIGUSR1: the postmaster looks for `promote`.
+    /// SIGUSR1: makes the postmaster check for the `promote` signal file.
     Promote,
-    /// SIGTERM: end one backend or walreceiver. Refused for the postmaster, which must be stopped.
+    /// SIGTERM: terminates one backend or WAL receiver. It is refused for the postmaster, which
+    /// must be stopped with `FencerRequest::Stop`.
     Terminate,
-    /// SIGINT: cancel one backend's query. Refused for the postmaster, likewise.
+    /// SIGINT: cancels the query of one backend. It is refused for the postmaster, where it would
+    /// start a shutdown.
     Cancel,
 }
 
-/// What an agent asks.
+/// A request from the agent to the fencer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FencerRequest {
-    /// Names the agent; must be first. With `watch`, events are sent on this connection too.
+    /// Identifies the agent. This must be the first request on every connection.
     Hello {
-        /// The agent.
+        /// The identity of the connecting agent.
         agent: AgentId,
-        /// Whether it wants events here.
+        /// True if the fencer should also send events on this connection.
         watch: bool,
-        /// How long after a deadline everything must have ended (protocol.md C1); by it the kernel's
-        /// deadline is set. Absent: 250.
+        /// The fence budget: the milliseconds after a lease deadline by which all managed processes
+        /// must have exited, as the early holder expiry rule (C1) assumes. The fencer derives the
+        /// kernel's backup deadline from it. Defaults to 250 if absent.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         fence_budget_ms: Option<u64>,
     },
-    /// Everything there is to know; answered from the main loop, so it is also the heartbeat.
+    /// Requests the fencer's full status. The fencer's main loop sends the reply, so this request
+    /// also serves as a heartbeat.
     Status,
-    /// A later deadline.
+    /// Sets or extends the lease deadline.
     Arm(FencerDeadline),
-    /// No deadline until the next arm: a committed pause (protocol.md E5).
+    /// Removes the deadline until the next `Arm` request. The maintenance pause rule (E5) allows
+    /// this only after the Raft log has committed the pause.
     Disarm {
-        /// Revision of the pause; never falls.
+        /// The revision at which the pause was committed. A revision lower than an earlier one is
+        /// refused.
         pause: Revision,
     },
-    /// Starts a program; refused while one runs.
+    /// Starts a program. The request is refused while another program is running.
     Start(StartCommand),
-    /// Stops it; everything left is killed `kill_after_ms` later.
+    /// Stops the running program, and kills any processes that remain after `kill_after_ms`.
     Stop {
-        /// How.
+        /// The shutdown mode, which determines the signal that the program receives.
         mode: StopMode,
-        /// Milliseconds until all is killed.
+        /// Milliseconds to wait before killing all remaining processes.
         kill_after_ms: u64,
     },
-    /// A signal to one process.
+    /// Sends a signal to one managed process.
     Signal {
-        /// The process that gets it.
+        /// The process that receives the signal.
         target: SignalTarget,
-        /// Which signal.
+        /// The signal to send.
         notice: ServerSignal,
     },
-    /// End the fencer; refused while anything runs. A container stays until it is told to stop.
+    /// Makes the fencer exit. The request is refused while a program is running. A fencer in a
+    /// container exits only if the container has also received a stop signal.
     Quit,
 }
 
-/// What the fencer answers.
+/// The fencer's reply to a request from the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FencerReply {
-    /// To hello, status, arm, disarm, start, stop and signal: the state after it.
+    /// The fencer's status after it carried out the request. This is the successful reply to every
+    /// request except `Quit`.
     Status(Box<FencerStatus>),
-    /// To quit.
+    /// The successful reply to `FencerRequest::Quit`.
     Quitting,
-    /// Not done, nothing has changed.
+    /// The fencer refused the request and changed nothing.
     Refused(FencerRefusal),
 }
 
-/// What is pushed to connections that watch.
+/// A notification that the fencer sends to the connections that subscribed to events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FencerEvent {
-    /// The deadline was reached; killing has begun.
+    /// The lease deadline has expired, and the fencer has begun to kill all managed processes.
     Fired {
-        /// Epoch that fired.
+        /// The epoch of the expired lease.
         epoch: Epoch,
-        /// Its last number.
+        /// The last renewal number of the expired lease.
         number: RenewalNumber,
-        /// When.
+        /// The time at which the fencer detected the expiry.
         at: ClockReading,
     },
-    /// The program itself ended; what it left is being killed.
+    /// The program's main process has exited, and the fencer is killing any processes that it left
+    /// behind.
     Exited {
-        /// Its pid inside.
+        /// PID of the main process inside the fencer's PID namespace.
         pid: i32,
-        /// How it ended.
+        /// The exit code or fatal signal of the main process.
         exit: ProgramExit,
-        /// When.
+        /// The time at which the fencer detected the exit.
         at: ClockReading,
     },
-    /// Nothing runs any more, and the receipt for it is on disk.
+    /// All managed processes have exited, and the stop record has been written to disk.
     Stopped {
-        /// That receipt.
+        /// The stop record that was written.
         receipt: StopRecord,
     },
-    /// The fencer's container was told to stop. Each agent that can attach to a container knows this value.
+    /// The fencer's container has received a stop signal. Sending this variant is backward
+    /// compatible, because every agent release that can attach to a container also understands it.
     ContainerStops,
 }
 
-/// One line from the fencer.
+/// One line sent from the fencer to the agent: either a reply or an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FencerMessage {
-    /// To the oldest unanswered request of this connection.
+    /// The reply to the oldest unanswered request on this connection.
     Reply(FencerReply),
-    /// Unasked.
+    /// A notification that is not a reply to any request.
     Event(FencerEvent),
 }
 
-/// Why a request was not done.
+/// The reason why the fencer refused a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FencerRefusal {
-    /// Another request came before hello.
+    /// The first request on the connection was not `FencerRequest::Hello`.
     #[error("say hello first")]
     NoHello,
-    /// Not a request, or too long a line; the connection ends.
+    /// The line is too long or is not a valid request. The fencer closes the connection.
     #[error("not a request: {0}")]
     Malformed(String),
-    /// A newer agent, or another one with the same boot counter, is in command.
+    /// Another agent controls the fencer: either a newer agent, or one with the same `boot_count`
+    /// that connected first.
     #[error("agent start {} is in command", .have.boot_count)]
     Superseded {
-        /// The agent in command.
+        /// The agent that controls the fencer.
         have: AgentId,
     },
-    /// The deadline fired; only a start that names the receipt goes on.
+    /// The lease deadline has already expired. The fencer accepts a deadline again only with a
+    /// start request that acknowledges the resulting stop record.
     #[error("the deadline of the lease (epoch {epoch}, renewal {number}) has already passed")]
     Fired {
-        /// Epoch that fired.
+        /// The epoch of the expired lease.
         epoch: Epoch,
-        /// Its number.
+        /// The last renewal number of the expired lease.
         number: RenewalNumber,
     },
-    /// Epoch and number are lower than ones already seen; after a firing, not higher.
+    /// The lease in the request is out of date: its epoch and renewal number are lower than those
+    /// the fencer has already accepted, or not higher than those of a lease that expired.
     #[error(
         "the lease is out of date: the fencer has already seen epoch {epoch}, renewal \
         {number}"
     )]
     Stale {
-        /// Highest epoch seen.
+        /// The highest epoch that the fencer has accepted.
         epoch: Epoch,
-        /// Highest number seen in it.
+        /// The highest renewal number that the fencer has accepted in that epoch.
         number: RenewalNumber,
     },
-    /// The pause is older than one already obeyed.
+    /// The revision of the maintenance pause is lower than that of a pause which the fencer has
+    /// already applied.
     #[error("the pause setting is out of date: the fencer has already applied revision {have}")]
     PauseStale {
-        /// Newest pause.
+        /// The revision of the newest pause that the fencer has applied.
         have: Revision,
     },
-    /// A start whose deadline is already reached.
+    /// The deadline in the start request has already passed.
     #[error("the deadline is already reached")]
     DeadlinePast,
-    /// A program runs, or is being stopped or killed.
+    /// A program is still running, or is being stopped or killed.
     #[error("a program runs")]
     Running,
-    /// Nothing runs.
+    /// No program is running.
     #[error("no program runs")]
     NotRunning,
-    /// A start that does not name the last receipt.
+    /// The start request does not carry the sequence number of the last stop record.
     #[error("the start request does not acknowledge the last server stop (stop record {last})")]
     Unacknowledged {
-        /// Its sequence number.
+        /// The sequence number of the last stop record.
         last: u64,
     },
-    /// The program could not be started.
+    /// The program could not be started, for the given reason.
     #[error("cannot start: {0}")]
     CannotStart(String),
-    /// The signal could not be sent, or is not for this target.
+    /// The signal could not be sent, or is not allowed for the target process.
     #[error("cannot signal: {0}")]
     CannotSignal(String),
 }
 
-/// Whether the end of the fencer is the end of all it started (protocol.md E1).
+/// States whether all managed processes are guaranteed to die with the fencer, as the process
+/// containment rule (E1) requires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Containment {
-    /// It is pid 1 of a PID namespace of its own.
+    /// The fencer is PID 1 of its own PID namespace, so the kernel kills every managed process when
+    /// the fencer exits.
     Namespace,
-    /// It is not, or nothing could end its container if it stood still: `armed=weak`.
+    /// There is no such guarantee: the fencer has no PID namespace of its own, or nothing could
+    /// kill its container if the fencer stalled. This is reported as `armed=weak`.
     Weak {
-        /// Why not, for people.
+        /// A human-readable explanation of why the guarantee is missing.
         reason: String,
     },
 }
 
-/// The program that runs.
+/// The PID and start time of the program that the fencer is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningProgram {
-    /// Its pid as seen inside.
+    /// PID of the program's main process inside the fencer's PID namespace.
     pub pid: i32,
-    /// When it was started.
+    /// The time at which the program was started.
     pub since: ClockReading,
 }
 
-/// What the fencer is doing.
+/// The lifecycle phase of the managed program, as the fencer reports it to the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FencerPhase {
-    /// Nothing runs.
+    /// No program is running, and the fencer can start one.
     Idle,
-    /// A program runs.
+    /// A program is running.
     Running,
-    /// It was asked to stop.
+    /// A stop was requested, and the fencer is waiting for the program to exit.
     Stopping,
-    /// Everything is being killed.
+    /// The fencer is killing all managed processes.
     Killing,
-    /// Nothing runs, but the receipt could not be written yet; tried again all the time.
+    /// All managed processes have exited, but the stop record is not on disk yet. The fencer
+    /// retries the write until it succeeds.
     Receipt,
 }
 
-/// The lease as the fencer knows it.
+/// The fencer's lease state, as reported to the agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencerLeaseStatus {
-    /// Highest epoch it was ever armed with.
+    /// The highest lease epoch that the fencer has accepted.
     pub epoch: Epoch,
-    /// Highest number in that epoch.
+    /// The highest renewal number that the fencer has accepted in `epoch`.
     pub number: RenewalNumber,
-    /// Present deadline; `None` when disarmed.
+    /// The deadline at which the fencer kills all managed processes, or `None` if no deadline is
+    /// set.
     pub until: Option<ClockReading>,
-    /// Whether it fired and no start came since.
+    /// True if the deadline has expired and no program has been started since.
     pub fired: bool,
-    /// Newest pause obeyed.
+    /// The revision of the newest maintenance pause that the fencer has applied.
     pub pause: Revision,
 }
 
-/// A deadline that the kernel holds behind the fencer's own (protocol.md A3). At it everything
-/// ends, even if agent and fencer are frozen.
+/// A backup deadline that a kernel timer enforces shortly after the fencer's own deadline. When it
+/// expires, all managed processes are killed even if both the agent and the fencer are frozen, so
+/// safety does not depend on the fencer liveness assumption (A3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelDeadline {
-    /// The last one that was confirmed, on CLOCK_BOOTTIME in microseconds; `None`: none is set.
+    /// The last deadline that the supervisor process confirmed, as CLOCK_BOOTTIME in microseconds.
+    /// `None` if no deadline is set.
     pub until_us: Option<u64>,
-    /// A first or an earlier deadline is wanted and not confirmed: the keeper is frozen.
+    /// True if the fencer needs a first or an earlier kernel deadline, and the supervisor process
+    /// has not confirmed it yet, for example because the supervisor is frozen.
     pub is_late: bool,
 }
 
-/// Everything the fencer tells about itself.
+/// The complete state that the fencer reports to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencerStatus {
-    /// Names this run of the fencer; a new agent adopts only what it names (protocol.md E2).
+    /// Random identifier of this fencer process. Under the agent takeover rule (E2), a restarted
+    /// agent uses it to verify that the same fencer has been running all along before the agent
+    /// inherits the lease.
     pub fencer: Nonce,
-    /// Boot of the machine its readings belong to.
+    /// The kernel's boot id. The clock readings in this status are meaningful only within that
+    /// boot.
     pub boot_id: String,
-    /// What its end is worth.
+    /// Whether the managed processes are guaranteed to die with the fencer.
     pub protection: Containment,
-    /// The agent in command.
+    /// The agent that controls the fencer, or `None` if no agent has connected yet.
     pub agent: Option<AgentId>,
-    /// Epoch, number, deadline.
+    /// The epoch, renewal number and deadline of the lease.
     pub lease: FencerLeaseStatus,
-    /// What it is doing.
+    /// The lifecycle phase of the managed program.
     pub phase: FencerPhase,
-    /// The program, from its start until it and all it left are gone.
+    /// The managed program. It is reported from its start until all its processes have exited and
+    /// the stop record is on disk, and is `None` otherwise.
     pub running: Option<RunningProgram>,
-    /// Last receipt on disk.
+    /// The last stop record on disk, or `None` if there is none.
     pub receipt: Option<StopRecord>,
-    /// Why the next receipt could not be written yet.
+    /// The error from the last attempt to write a pending stop record, or `None` if no such write
+    /// has failed.
     pub receipt_error: Option<String>,
-    /// `None`: no keeper holds a deadline. The fencer is weak, or of a release without it.
+    /// The backup deadline enforced by the kernel. `None` if no supervisor process maintains one,
+    /// for example because the fencer has no PID namespace or comes from a release without this
+    /// feature.
     #[serde(default)]
     pub kernel: Option<KernelDeadline>,
-    /// Release and commit of its program. Empty before release 0.3.0.
+    /// Release and commit of the fencer's binary. Fencers older than release 0.3.0 leave it empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// When this was answered.
+    /// The time at which the fencer produced this status.
     pub now: ClockReading,
 }
 
-/// One line, with its end.
+/// Serializes `value` as one line of JSON, including the trailing newline.
 pub(crate) fn encode_line<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = serde_json::to_vec(value).expect("these types are all representable in JSON");
     bytes.push(b'\n');

@@ -1,7 +1,9 @@
-//! regent-files: replaces a file atomically. A reader finds the old content or the new one, never a part.
+//! Replaces files atomically, so that a reader sees either the old content or the new, never a
+//! partial write.
 //!
-//! The content goes into a temporary file beside the target, and a rename puts that file in place. Errors are
-//! the system's own, with their codes. The Raft log has its own file system layer, which tests can crash.
+//! The content is written to a temporary file in the target's directory, which is then renamed. I/O
+//! errors are returned unchanged, with their OS error codes. The Raft log does not use this crate:
+//! it has its own file system layer, in which tests can simulate crashes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -10,49 +12,52 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-/// The ending of a temporary file. A crash can leave one behind.
+/// File name suffix of temporary files. A crash can leave such a file behind.
 pub const TEMP_SUFFIX: &str = ".regent-new";
 
-/// How much of a replacement survives a power cut.
+/// How much of a file replacement is flushed to disk, and so survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flush {
-    /// The file may be old, new or empty.
+    /// No fsync. After a power failure, the file may be old, new or empty.
     Nothing,
-    /// The file is old or new.
+    /// The content is fsynced. After a power failure, the file is either the old or the new
+    /// version.
     Content,
-    /// The file is new.
+    /// The content and the directory are fsynced, so the new version survives a power failure.
     ContentAndName,
 }
 
-/// How a file is written.
+/// Options for writing a file atomically.
 #[derive(Clone, Copy, Debug)]
 pub struct AtomicWrite {
     /// Permissions, before the umask.
     pub mode: u32,
-    /// User and group; `None`: those of this process.
+    /// User id and group id of the file. `None` uses those of this process.
     pub owner: Option<(u32, u32)>,
-    /// What is on the disk when the call returns.
+    /// What must be durable on disk when the write returns.
     pub flush: Flush,
-    /// Whether several writers may write the file at once. Each then gets a temporary name of its own.
-    /// Otherwise the name is fixed, so the next write removes what a crash has left.
+    /// True if several writers may write the file concurrently, so that each needs a unique
+    /// temporary name. Otherwise the temporary name is fixed, and the next write removes any
+    /// leftover from a crash.
     pub has_concurrent_writers: bool,
 }
 
 impl AtomicWrite {
-    /// For its owner alone, durable, with one writer.
+    /// Options for a durable file that has a single writer and that only its owner can access.
     pub const PRIVATE: Self = Self {
         mode: 0o600,
         owner: None,
         flush: Flush::ContentAndName,
         has_concurrent_writers: false,
     };
-    /// The same for a file that the umask alone protects.
+    /// Options for a durable file that has a single writer and whose permissions are restricted
+    /// only by the umask.
     pub const PUBLIC: Self = Self { mode: 0o666, ..Self::PRIVATE };
 
-    /// Makes `bytes` the content of `path`.
+    /// Atomically replaces the content of `path` with `bytes`.
     ///
     /// # Errors
-    /// The system's. The file is then the old one or the new one.
+    /// Returns any I/O error. The file then has either its old or its new content.
     pub fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.write_temporary(path, bytes)?.persist(path)?;
         self.sync_directory_entry(path)
@@ -61,7 +66,7 @@ impl AtomicWrite {
     /// Like [`Self::replace`], but never overwrites a file, even in a race.
     ///
     /// # Errors
-    /// The system's; [`io::ErrorKind::AlreadyExists`] if the name is taken.
+    /// Returns any I/O error, including [`io::ErrorKind::AlreadyExists`] if the file exists.
     pub fn create(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.write_temporary(path, bytes)?.persist_noclobber(path)?;
         self.sync_directory_entry(path)
@@ -70,7 +75,8 @@ impl AtomicWrite {
     fn write_temporary(&self, path: &Path, bytes: &[u8]) -> io::Result<NamedTempFile> {
         let open = |temporary: &Path| {
             if !self.has_concurrent_writers {
-                // A leftover must not pass its mode on. If it cannot be removed, the next line says why.
+                // Remove any leftover file, so that its permissions are not reused. If that fails,
+                // the open below reports an error.
                 let _ = fs::remove_file(temporary);
             }
             OpenOptions::new().write(true).create_new(true).mode(self.mode).open(temporary)
@@ -80,7 +86,8 @@ impl AtomicWrite {
             .rand_bytes(if self.has_concurrent_writers { 6 } else { 0 })
             .suffix(TEMP_SUFFIX)
             .make_in(directory_of(path), open)?;
-        // Through the plain file, because the errors of `NamedTempFile` lose the system's code.
+        // Write through the underlying `File`, because the errors of `NamedTempFile` lose the OS
+        // error code.
         let file = temporary.as_file_mut();
         if let Some((uid, gid)) = self.owner {
             fchown(&*file, Some(uid), Some(gid))?;
@@ -97,19 +104,20 @@ impl AtomicWrite {
     }
 }
 
-/// Gives a complete file the name `to`, durably. For content that is streamed, or that exists already.
+/// Renames a complete file and fsyncs the target directory. Use it for content that was streamed to
+/// a file, or that already exists.
 ///
 /// # Errors
-/// The system's.
+/// Returns any I/O error.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_directory_of(to)
 }
 
-/// Makes the name of a file durable.
+/// Fsyncs the directory that contains `path`, so that the file's name survives a power failure.
 ///
 /// # Errors
-/// The system's.
+/// Returns any I/O error.
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }

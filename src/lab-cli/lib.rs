@@ -1,6 +1,7 @@
-//! regent-lab-cli: the verbs that try Regent out: `lab`, `demo`, `bench` and `selftest`.
+//! Implements the commands for trying out Regent: `lab`, `demo`, `bench` and `selftest`.
 //!
-//! They use a cluster only through its API and its processes. This crate knows neither node nor agent.
+//! They interact with a cluster only through its API and its processes. This crate does not depend
+//! on the coordinator's or the agent's code.
 
 pub mod bench;
 pub mod demo;

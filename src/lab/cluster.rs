@@ -1,4 +1,5 @@
-//! `up`, `heal`, `down`: making, mending and removing a lab.
+//! Creates (`up`), repairs (`heal`) and removes (`down`) a lab, which is a test cluster on the
+//! local machine.
 
 use std::ffi::OsString;
 use std::fs;
@@ -17,110 +18,101 @@ use crate::process::{Process, ProcessSignal, ProcessState};
 use crate::regions::{self, Delay, RegionCounts};
 use crate::{config, databases, ports, spawn};
 
-/// How long a node may drain before it is killed: longer than it takes to hand the lead over.
+/// Time that a coordinator gets to shut down before it is killed. It is longer than a Raft
+/// leadership transfer takes.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-/// How long a new lab may take until all nodes follow one leader.
+/// Maximum wait for all coordinators to agree on a Raft leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many entries a node may be behind and still count as well. Under load, the lab does not see
-/// all nodes at the same instant.
+/// Number of Raft log entries that a coordinator may lag and still count as ready. Some tolerance
+/// is needed under load, because the coordinators are not all queried at the same instant.
 const MAX_LAG_ENTRIES: u64 = 1_000;
-/// Another program may take a port between the lab's check and the server's start. Then the lab
-/// tries other ports.
+/// Number of attempts to create the lab, each with new ports. Another program may take a port
+/// between the lab's check and the server's start.
 const START_ATTEMPTS: usize = 3;
-/// Zones are letters.
+/// Maximum number of coordinators in a lab. Each gets its own zone, named by a single letter.
 const MAX_COORDINATORS: u64 = 9;
 
-/// What `up` makes.
+/// Describes the test cluster that `up` creates.
 #[derive(Clone, Debug, Default)]
 pub struct LabPlan {
-    /// Where.
+    /// Directory in which to create the lab.
     pub dir: PathBuf,
-    /// Which binary to run.
+    /// Path of the `regent` binary to run.
     pub binary: PathBuf,
-    /// How many nodes.
+    /// Number of coordinators.
     pub nodes: u64,
-    /// The regions that they are in; empty: all in one.
+    /// Number of coordinators per region. If empty, all are in one region.
     pub regions: Vec<(String, u64)>,
-    /// How far these are apart, where the lab has a network of its own.
+    /// Latencies between the regions. They apply only if `network` is set.
     pub delays: Vec<Delay>,
-    /// Which Raft profile.
+    /// Raft timing profile of the coordinators.
     pub profile: Profile,
-    /// Every node and instance in a network namespace of its own, with links that can be cut.
+    /// If true, every coordinator and instance runs in its own network namespace, with links that
+    /// can be cut.
     pub network: bool,
-    /// Each node answers the clients of Sentinel.
+    /// If true, every coordinator also serves the Redis Sentinel protocol.
     pub sentinel: bool,
-    /// What starts the processes of its machines; `None`: the lab itself.
+    /// Wrapper program that starts the lab's processes. `None` starts them directly.
     pub launcher: Option<Launcher>,
 }
 
-/// Why a lab could not be made, mended or removed.
+/// The reason why a lab could not be created, repaired or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
-    /// There is a lab already.
+    /// The directory already contains a lab.
     #[error("{} already contains a lab", dir.display())]
-    Exists {
-        /// Where.
-        dir: PathBuf,
-    },
-    /// The directory holds other things.
+    Exists { dir: PathBuf },
+    /// The directory contains files that do not belong to a lab.
     #[error("{} is not empty, and does not contain a lab", dir.display())]
-    NotEmpty {
-        /// Where.
-        dir: PathBuf,
-    },
-    /// The lab cannot be read.
+    NotEmpty { dir: PathBuf },
+    /// The lab's state file cannot be read.
     #[error(transparent)]
     Open(#[from] OpenLabError),
-    /// A number of nodes that cannot be.
+    /// The requested number of coordinators is out of range.
     #[error("a lab cannot have {nodes} coordinators; use 1 to {MAX_COORDINATORS}")]
     Size {
-        /// How many were asked for.
+        /// The requested number of coordinators.
         nodes: u64,
     },
-    /// Distances that cannot be.
+    /// The requested latencies between regions are invalid or inconsistent.
     #[error("{0}")]
     Regions(String),
-    /// The system refused.
+    /// A file or process operation failed.
     #[error("cannot {what}")]
     System {
-        /// What was being done.
+        /// The operation that failed, worded to follow "cannot".
         what: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Certificates could not be made.
     #[error("cannot create certificates")]
     Pki(#[from] pki::PkiError),
-    /// Certificates cannot be used.
     #[error("cannot use the lab's certificates")]
     Tls(#[from] regent_rpc::tls::TlsError),
-    /// A configuration could not be written.
     #[error("cannot write a coordinator's configuration")]
     Config(#[from] toml::ser::Error),
-    /// No free ports.
     #[error("no free ports were found on 127.0.0.1")]
     Ports,
-    /// A node ended instead of serving.
+    /// A coordinator exited during startup.
     #[error("coordinator {id} exited right after it started: {log_tail}")]
     Died {
-        /// Which.
+        /// Id of the coordinator that exited.
         id: u64,
-        /// The end of its log.
+        /// The last lines of the coordinator's log.
         log_tail: String,
     },
-    /// The lab's own network could not be made, cut or removed.
+    /// Creating, changing or removing the lab's virtual network failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// The databases could not be made, mended or ended.
+    /// Creating, repairing or stopping the lab's databases failed.
     #[error(transparent)]
     Database(#[from] DatabaseError),
-    /// No leader was found in time.
+    /// The coordinators did not agree on a Raft leader in time.
     #[error("the coordinators did not elect a leader within {within:?}: {state}")]
     NotReady {
-        /// How long was waited.
+        /// The timeout that expired.
         within: Duration,
-        /// Each node's role.
+        /// Each coordinator's Raft role and readiness, for the error message.
         state: String,
     },
 }
@@ -130,10 +122,10 @@ fn system_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> LabError {
     move |source| LabError::System { what, source }
 }
 
-/// Makes a lab and waits until its nodes follow one leader. What fails half-way is taken back.
+/// Creates a lab and waits until its coordinators agree on a Raft leader.
 ///
 /// # Errors
-/// [`LabError`]; nothing runs and nothing is left then.
+/// Returns a [`LabError`], after stopping the processes and removing the files created so far.
 pub async fn up(plan: &LabPlan) -> Result<(Lab, LabStatus), LabError> {
     if plan.nodes == 0 || plan.nodes > MAX_COORDINATORS {
         return Err(LabError::Size { nodes: plan.nodes });
@@ -151,7 +143,7 @@ pub async fn up(plan: &LabPlan) -> Result<(Lab, LabStatus), LabError> {
     }
     fs::create_dir_all(&plan.dir)
         .map_err(system_error(format!("create {}", plan.dir.display())))?;
-    // Absolute, so that `lab.json` means the same from everywhere.
+    // Use an absolute path, so that the paths in `lab.json` work from any working directory.
     let dir = fs::canonicalize(&plan.dir)
         .map_err(system_error(format!("find {}", plan.dir.display())))?;
     let mut attempt = 1;
@@ -174,17 +166,18 @@ pub async fn up(plan: &LabPlan) -> Result<(Lab, LabStatus), LabError> {
     }
 }
 
-/// Makes a lab with databases: the nodes as [`up`], then the instances with their agents. `say` is
-/// told each step. What fails half-way is taken back, unless `wanted` says to keep it.
+/// Creates a lab with databases: first the coordinators, as [`up`] does, then the instances and
+/// their agents. Each step is reported to the progress callback.
 ///
 /// # Errors
-/// [`LabError`]; nothing runs and nothing is left then.
+/// Returns a [`LabError`], after removing the partly created lab unless the database options
+/// request to keep it.
 pub async fn up_with_databases(
     plan: &LabPlan,
     database_options: &DatabaseOptions,
     on_progress: &(dyn Fn(String) + Sync),
 ) -> Result<(Lab, LabStatus), LabError> {
-    // What this machine lacks is found out before anything is started.
+    // Check this machine's prerequisites before starting any process.
     let ground = databases::Prerequisites::detect(database_options).map_err(DatabaseError::from)?;
     on_progress(format!("starting {} coordinators", plan.nodes));
     let (mut lab, _) = up(plan).await?;
@@ -196,7 +189,7 @@ pub async fn up_with_databases(
         }
         Err(error) if database_options.keep_on_failure => Err(error.into()),
         Err(error) => {
-            // The error that matters is the first one; a second one would hide it.
+            // Ignore a cleanup error, because it would hide the original error.
             let _ = down(&lab.dir).await;
             Err(error.into())
         }
@@ -253,16 +246,16 @@ async fn create_lab(plan: &LabPlan, dir: &Path) -> Result<(Lab, LabStatus), LabE
     Ok((lab, view))
 }
 
-/// Makes the lab's own network, if it has one, and gives every node its address there.
+/// Creates the lab's virtual network, if it has one, and assigns each coordinator an address in it.
 fn set_up_network(lab: &mut Lab) -> Result<(), LabError> {
     let Some(mut network) = lab.network.clone() else { return Ok(()) };
     let save =
         |lab: &Lab| lab.save().map_err(system_error(format!("write into {}", lab.dir.display())));
-    // Its name is written down before anything has it, so that `down` finds what a crash leaves.
+    // Save the network's name before creating anything, so that `down` can clean up after a crash.
     save(lab)?;
     network.create_switch()?;
     for node in &mut lab.nodes {
-        // As many as zones: letters.
+        // The cast is safe, because a lab has at most nine coordinators.
         let address = network.address_of_coordinator(node.id as u8);
         node.grpc = format!("{address}:{}", network::port::GRPC);
         node.http = format!("{address}:{}", network::port::HTTP);
@@ -283,7 +276,8 @@ fn issue_certificates(lab: &Lab) -> Result<(), LabError> {
     pki::init(&pki, &lab.trust_domain, pki::CA_DAYS, false)?;
     let issue = |role, name: String, address: &str| {
         let mut request = pki::CertificateRequest::new(role, name);
-        // Clients in other languages check the name they dialled.
+        // Include the host names, because clients in other languages verify the name that they
+        // connected to.
         request.names = certificate_names(address);
         pki::issue(&pki, &request).map(|_| ())
     };
@@ -297,8 +291,8 @@ fn issue_certificates(lab: &Lab) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Names for a machine's certificate: those of loopback, and the host of `address` (`host:port` or
-/// empty).
+/// Returns the subject alternative names for a certificate: the loopback names, plus the host of
+/// `address` (`host:port`, or empty).
 fn certificate_names(address: &str) -> Vec<String> {
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
     let loopback = ["127.0.0.1", "localhost"];
@@ -310,8 +304,8 @@ fn is_port_taken(error: &LabError) -> bool {
     matches!(error, LabError::Died { log_tail, .. } if log_tail.contains("cannot listen on"))
 }
 
-/// Starts a node's process and saves its name at once. So a crash of this program leaves no process
-/// that `down` does not know.
+/// Starts a coordinator and immediately records its process in `lab.json`, so that `down` can find
+/// it even if this program crashes.
 fn start_coordinator(lab: &mut Lab, at: usize) -> Result<(), LabError> {
     let node = &lab.nodes[at];
     let what = || format!("start coordinator {}", node.id);
@@ -324,10 +318,10 @@ fn start_coordinator(lab: &mut Lab, at: usize) -> Result<(), LabError> {
     lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
 }
 
-/// Waits until every node that runs follows the same leader.
+/// Waits until all coordinators are ready, caught up and following the same Raft leader.
 ///
 /// # Errors
-/// A node died, or they did not agree in time.
+/// Fails if a coordinator has exited, or if the timeout expires.
 pub async fn wait_ready(
     lab: &Lab,
     connections: &Connections,
@@ -365,26 +359,28 @@ pub async fn wait_ready(
     }
 }
 
-/// What `heal` did.
+/// The coordinators and instances that `heal` restarted or resumed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct HealReport {
-    /// Nodes that were dead and were started.
+    /// Ids of the dead coordinators that were restarted.
     pub started: Vec<u64>,
-    /// Nodes that were frozen and were thawed.
+    /// Ids of the suspended coordinators that were resumed.
     pub thawed: Vec<u64>,
-    /// Instances whose agents were started, and those that were thawed.
+    /// The instances whose agents were restarted or resumed.
     #[serde(flatten)]
     pub instances: RevivedProcesses,
 }
 
-/// Mends cut links, starts dead nodes, agents and HAProxy, thaws what is frozen, and waits until all
-/// nodes follow one leader and every standby streams from the primary.
+/// Restores cut network links, restarts dead coordinators, agents and HAProxy, and resumes
+/// suspended processes. It then waits until the coordinators agree on a Raft leader and every
+/// standby streams from the primary.
 ///
 /// # Errors
-/// [`LabError`].
+/// Returns a [`LabError`] if a step fails or times out.
 pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> {
     let mut lab = Lab::open(dir)?;
-    // A release that was replaced, or a lab that was moved: this one goes on with it.
+    // The recorded binary is gone, for example after an upgrade or a move. Use the current
+    // executable instead.
     if !lab.binary.is_file() {
         lab.binary = std::env::current_exe()
             .map_err(system_error("find the path of the regent executable"))?;
@@ -416,10 +412,10 @@ pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> 
     Ok((lab, view, healed))
 }
 
-/// Starts one dead node again; does not wait for it.
+/// Restarts a dead coordinator, without waiting for it to become ready.
 ///
 /// # Errors
-/// [`LabError`].
+/// Fails if the process cannot be started or recorded in `lab.json`.
 pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
     match lab.nodes.iter().position(|node| node.id == id) {
         Some(at) => start_coordinator(lab, at),
@@ -427,10 +423,10 @@ pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
     }
 }
 
-/// Does something to a node's process. `Ok(false)`: it was dead already.
+/// Sends a signal to a coordinator's process. Returns `Ok(false)` if the process was already dead.
 ///
 /// # Errors
-/// The system refused.
+/// Fails if the operating system refuses the signal.
 pub fn signal(node: &LabNode, fault: ProcessSignal) -> Result<bool, LabError> {
     match &node.process {
         Some(process) => {
@@ -440,15 +436,17 @@ pub fn signal(node: &LabNode, fault: ProcessSignal) -> Result<bool, LabError> {
     }
 }
 
-/// Ends exactly the processes that the lab started, removes its network and its directory.
+/// Stops exactly the processes that the lab started, then removes its network and directory.
+/// Returns the number of processes stopped.
 ///
 /// # Errors
-/// A process could not be ended: then nothing is removed, so that it stays known.
+/// Fails if a process cannot be stopped. Nothing is removed in that case, so that the process stays
+/// recorded.
 pub async fn down(dir: &Path) -> Result<usize, LabError> {
     let lab = Lab::open(dir)?;
-    // The databases end first, because an agent would act on the loss of the nodes.
+    // Stop the databases first, because their agents would react to losing the coordinators.
     let databases = databases::stop_all(&lab).await;
-    // The nodes are ended even if that failed, so that none of them runs on unnoticed.
+    // Stop the coordinators even if that failed, so that none keeps running unnoticed.
     let nodes = stop_coordinators(&lab).await;
     let ended = databases? + nodes?;
     lab.network.as_ref().map_or(Ok(()), Network::remove)?;
@@ -473,7 +471,7 @@ async fn stop_coordinators(lab: &Lab) -> Result<usize, LabError> {
         });
     }
     let mut count = 0;
-    // All are given the chance to end before the first failure is told.
+    // Wait for all shutdown attempts before reporting the first failure.
     for result in ends.join_all().await {
         result?;
         count += 1;
@@ -481,7 +479,8 @@ async fn stop_coordinators(lab: &Lab) -> Result<usize, LabError> {
     Ok(count)
 }
 
-/// Takes back a lab that could not be made: its processes and everything inside the directory.
+/// Cleans up a partly created lab: stops its processes, removes its network and empties its
+/// directory.
 async fn clean_up_partial_lab(dir: &Path) -> Result<(), LabError> {
     if let Ok(lab) = Lab::open(dir) {
         for process in lab.nodes.iter().filter_map(|node| node.process.as_ref()) {

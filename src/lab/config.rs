@@ -1,7 +1,7 @@
-//! The configuration file of a lab's node, as `regent server --config` reads it.
+//! Generates the configuration file of a lab coordinator, as read by `regent server --config`.
 //!
-//! Own types, not the node's: the lab stands below the node in the order of crates, and a test of
-//! the whole binary shows that the two agree.
+//! The types are duplicated here because this crate cannot depend on the coordinator's crate. An
+//! end-to-end test verifies that the two formats agree.
 
 use std::path::PathBuf;
 
@@ -71,10 +71,10 @@ fn label(node: &LabNode) -> String {
     format!("lab node {}", node.id)
 }
 
-/// The file's text.
+/// Renders a coordinator's configuration file as TOML.
 ///
 /// # Errors
-/// The serializer's; a path that is no UTF-8.
+/// Fails if serialization fails, for example because a path is not valid UTF-8.
 pub fn render(lab: &Lab, node: &LabNode) -> Result<String, toml::ser::Error> {
     let pki = lab.pki_dir();
     let members = lab.nodes.iter().map(|member| Member {

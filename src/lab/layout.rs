@@ -1,7 +1,7 @@
-//! What a lab looks like on disk and as one object for other programs.
+//! Defines a lab's directory layout and its state file, `lab.json`.
 //!
-//! `lab.json` is the lab: it is replaced whole (written beside, then renamed), so that a reader
-//! never sees half of it, and it names every process that was started.
+//! That file records every process that the lab has started. It is replaced atomically, so a reader
+//! never sees a partial write.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,25 +16,25 @@ use crate::network::{self, Network};
 use crate::process::Process;
 use crate::spawn;
 
-/// Version of [`Lab`]'s form on disk.
+/// Format version of `lab.json`.
 pub const LAB_VERSION: u32 = 1;
 const STATE_FILE: &str = "lab.json";
 
-/// Which Raft profile the nodes run with.
+/// The Raft timing profile of the lab's coordinators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Zones of one region.
+    /// Timing for coordinators in different zones of one region.
     #[default]
     Lan,
-    /// One building.
+    /// Timing for coordinators in one building.
     Fast,
-    /// Regions.
+    /// Timing for coordinators in different regions.
     Wan,
 }
 
 impl Profile {
-    /// As in a node's configuration.
+    /// Returns the profile's name as written in a coordinator's configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lan => "lan",
@@ -44,88 +44,84 @@ impl Profile {
     }
 }
 
-/// Everything a lab is, as kept in its directory.
+/// The complete description of a local test cluster, as stored in `lab.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lab {
-    /// [`LAB_VERSION`] of the writer.
+    /// The [`LAB_VERSION`] of the program that wrote the file.
     pub version: u32,
-    /// Its directory, absolute.
+    /// Absolute path of the lab's directory.
     pub dir: PathBuf,
-    /// Which binary its processes run.
+    /// Path of the `regent` binary that the lab's processes run.
     pub binary: PathBuf,
-    /// The cluster's name.
     pub cluster: String,
-    /// Trust domain of its certificates.
+    /// Trust domain of the lab's TLS certificates.
     pub trust_domain: String,
-    /// Which Raft profile.
+    /// Raft timing profile of the coordinators.
     pub profile: Profile,
-    /// Its nodes.
+    /// The lab's coordinators.
     pub nodes: Vec<LabNode>,
-    /// Its databases; `None`: coordinator nodes only.
+    /// The lab's databases. `None` if it has only coordinators.
     #[serde(default)]
     pub databases: Option<LabDatabases>,
-    /// Its own network; `None`: everything shares the machine's loopback.
+    /// The lab's virtual network. `None` if all processes share the host's loopback interface.
     #[serde(default)]
     pub network: Option<Network>,
-    /// What starts the processes of its machines; `None`: the lab itself.
+    /// Wrapper program that starts the lab's processes. `None` starts them directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub launcher: Option<Launcher>,
 }
 
-/// A program that prepares a machine, such as its clocks, and then replaces itself with the machine's
-/// process.
+/// A wrapper program that prepares a simulated machine, for example its clocks, and then execs the
+/// process that should run there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launcher {
-    /// The program.
     pub program: PathBuf,
-    /// Its first arguments. The name of the machine, the lab's binary and the binary's arguments follow.
+    /// The wrapper's leading arguments. They are followed by the machine name, the lab's binary and
+    /// that binary's arguments.
     pub words: Vec<String>,
-    /// The binaries that it may run in place of the lab's.
+    /// Binaries that the wrapper may run instead of the lab's binary.
     pub binaries: Vec<PathBuf>,
 }
 
-/// One node of a lab.
+/// One coordinator of a lab.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabNode {
-    /// Its id.
     pub id: u64,
-    /// Its region.
     #[serde(default = "default_region")]
     pub region: String,
-    /// Its zone: a, b, c, ...
+    /// The coordinator's zone, such as `a`, or `eu-a` in a lab with several regions.
     pub zone: String,
-    /// `host:port` of its gRPC port.
+    /// gRPC address, as `host:port`.
     pub grpc: String,
-    /// `host:port` of its HTTP port.
+    /// HTTP address, as `host:port`.
     pub http: String,
-    /// `host:port` for the clients of Sentinel.
+    /// Address (`host:port`) for Redis Sentinel clients, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sentinel: Option<String>,
-    /// Its data.
     pub data_dir: PathBuf,
-    /// Its configuration.
+    /// Path of the coordinator's configuration file.
     pub config: PathBuf,
-    /// Where its stdout and stderr go.
+    /// File that receives the coordinator's stdout and stderr.
     pub log: PathBuf,
-    /// The process that was started last; `None` before the first.
+    /// The coordinator's most recently started process. `None` before its first start.
     pub process: Option<Process>,
 }
 
-/// Labs of before had one region.
+/// Returns the region to assume for a `lab.json` written before labs supported several regions.
 pub(crate) fn default_region() -> String {
     crate::regions::DEFAULT_REGION.to_owned()
 }
 
 impl LabNode {
-    /// Its machine's name in the lab's network, which is the name of its folder. A node that returns under a
-    /// new id keeps it.
+    /// Returns the coordinator's machine name in the lab's network, which is the name of its
+    /// directory. The name stays the same if the coordinator rejoins under a new id.
     pub fn machine_name(&self) -> String {
         let folder = self.config.parent().and_then(Path::file_name);
         folder.map_or_else(|| format!("node-{}", self.id), |name| name.display().to_string())
     }
 }
 
-/// Files of one identity.
+/// The certificate and key files of one TLS identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityFiles {
     /// Certificate chain.
@@ -134,62 +130,55 @@ pub struct IdentityFiles {
     pub key: PathBuf,
 }
 
-/// Everything an outside program needs to log in.
+/// The TLS files that an external program needs to connect to the lab's coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificates {
-    /// Trust domain of all of them.
+    /// Trust domain of all the lab's certificates.
     pub trust_domain: String,
-    /// What every process trusts.
+    /// CA bundle that every process in the lab trusts.
     pub ca: PathBuf,
-    /// Everything a person may do.
+    /// Identity with all permissions that a human user can have.
     pub admin: IdentityFiles,
-    /// Declares services, runs operations.
+    /// Identity that may declare services and run operations.
     pub operator: IdentityFiles,
-    /// Campaigns and holds leases.
+    /// Identity that may campaign in elections and hold leases.
     pub client: IdentityFiles,
-    /// Reads everything.
+    /// Identity that may read everything.
     pub auditor: IdentityFiles,
-    /// Follows routes.
+    /// Identity that may watch the routes of services.
     pub router: IdentityFiles,
 }
 
-/// People and programs of a lab: role and name, in the order of [`Certificates`].
+/// The roles for which a lab issues client certificates, in the field order of [`Certificates`].
 pub const IDENTITIES: [&str; 5] = ["admin", "operator", "client", "auditor", "router"];
 
-/// Why a lab cannot be read.
+/// The reason why `lab.json` cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLabError {
-    /// There is none.
+    /// The directory does not contain a lab.
     #[error("{} does not contain a lab", dir.display())]
-    None {
-        /// Where.
-        dir: PathBuf,
-    },
-    /// Its file cannot be read.
+    None { dir: PathBuf },
+    /// Reading `lab.json` failed.
     #[error("cannot read {}", path.display())]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Its file is not what it should be.
+    /// `lab.json` is damaged or has an incompatible format.
     #[error("{} is damaged, or was written by another version of Regent", path.display())]
     Content {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: serde_json::Error,
     },
 }
 
 impl Lab {
-    /// Reads the lab of a directory.
+    /// Loads the lab from `lab.json` in `dir`.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// Returns an [`OpenLabError`] if the file is missing, unreadable or invalid.
     pub fn open(dir: &Path) -> Result<Self, OpenLabError> {
         let path = dir.join(STATE_FILE);
         let text = match fs::read(&path) {
@@ -207,29 +196,29 @@ impl Lab {
         dir.join(STATE_FILE).exists()
     }
 
-    /// Writes the lab down, whole or not at all.
+    /// Atomically replaces `lab.json` with the current state.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any I/O error.
     pub fn save(&self) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other)?;
-        // For its owner alone: it may hold the password of the databases.
+        // Only the owner may read the file, because it can contain the database password.
         AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PRIVATE }
             .replace(&self.dir.join(STATE_FILE), &text)
     }
 
-    /// Where certificates are.
+    /// Returns the directory that contains the lab's certificates.
     pub fn pki_dir(&self) -> PathBuf {
         self.dir.join("pki")
     }
 
-    /// The list of certificates that the nodes refuse. It does not exist until an operator writes
-    /// it.
+    /// Returns the path of the list of revoked certificates. The file does not exist until an
+    /// operator creates it.
     pub fn revocation_list_path(&self) -> PathBuf {
         self.pki_dir().join("revoked")
     }
 
-    /// The certificates of people and programs.
+    /// Returns the paths of the CA bundle and of each role's client certificate.
     pub fn certificates(&self) -> Certificates {
         let pki = self.pki_dir();
         let pair = |role: &str| IdentityFiles {
@@ -247,20 +236,20 @@ impl Lab {
         }
     }
 
-    /// gRPC endpoints of all nodes.
+    /// Returns the gRPC addresses of all coordinators.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.grpc.clone()).collect()
     }
 
-    /// The network namespace of one of its machines; `None`: the caller's.
+    /// Returns the network namespace of a lab machine, or `None` if the lab has no virtual network.
     pub fn network_namespace(&self, machine: &str) -> Option<String> {
         self.network.as_ref().map(|network| network.namespace_of(machine))
     }
 
-    /// Starts `program` on one of its machines, with the output appended to `log`.
+    /// Starts `program` on the lab machine `machine`, and appends its output to `log`.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the I/O error if the process cannot be started.
     pub fn start_on(
         &self,
         machine: &str,
@@ -280,7 +269,7 @@ impl Lab {
         network::in_namespace(self.network_namespace(machine).as_deref(), begin)?
     }
 
-    /// The node with this id.
+    /// Returns the coordinator with this id.
     pub fn node(&self, id: u64) -> Option<&LabNode> {
         self.nodes.iter().find(|node| node.id == id)
     }

@@ -1,16 +1,19 @@
-//! regent-lab: a whole cluster on this machine, for people, tests and fault injection alike.
+//! Runs a lab: a complete Regent cluster on the local machine, for manual trials, tests and fault
+//! injection.
 //!
-//! `up` makes certificates, configurations and processes in one directory; everything about them
-//! is in `<dir>/lab.json`, so that any later call (`status`, `heal`, `down`), by any process, works
-//! from that file alone. The lab never ends a process it did not start: [`process::Process`] names
-//! a process for ever, not only by its pid.
+//! `up` creates the certificates, configuration files and processes in one directory, and records
+//! them in `<dir>/lab.json`. Later commands (`status`, `heal`, `down`) work from that file alone.
+//! The lab never kills a process that it did not start, because [`process::Process`] identifies a
+//! process by more than its pid.
 //!
-//! - [`cluster`]: up, heal, down. [`layout`]: what is kept on disk. [`config`]: a node's file.
-//! - [`network`]: links between its machines that can be cut. [`regions`]: how far these are apart.
-//! - [`databases`]: PostgreSQL instances with their agents. [`writer`]: a client that writes into
-//!   them and knows which rows were acknowledged.
-//! - [`played`]: instances without a database, for routers and for fleets.
-//! - [`observe`]: what is running now. [`process`], [`ports`], [`spawn`]: of this machine.
+//! - [`cluster`]: creates, repairs and removes a lab.
+//! - [`layout`] and [`config`]: the files on disk, and each coordinator's configuration.
+//! - [`network`] and [`regions`]: links that can be cut, and the latency between regions.
+//! - [`databases`]: PostgreSQL instances and their agents.
+//! - [`writer`]: a test client that tracks which writes were acknowledged.
+//! - [`simulated`]: simulated instances without a database, for testing routers and large fleets.
+//! - [`observe`]: the current state of the lab.
+//! - [`process`], [`ports`] and [`spawn`]: local processes and ports.
 
 pub mod cluster;
 pub mod config;

@@ -1,4 +1,5 @@
-//! What a running lab looks like: processes from `/proc`, roles from the nodes themselves.
+//! Collects the current state of a lab: process states from `/proc`, and Raft roles from the
+//! coordinators themselves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,75 +20,73 @@ use crate::layout::{Certificates, IdentityFiles, Lab, LabNode};
 use crate::network::Network;
 use crate::process::{ProcessState, ResourceUsage};
 
-/// How long a node may take to answer before it counts as silent. A frozen process keeps its
-/// connections open and never answers.
+/// Time after which a coordinator counts as unresponsive. A timeout is needed because a suspended
+/// process keeps its connections open but never answers.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// A lab as it is now.
+/// A snapshot of the state of a lab.
 #[derive(Clone, Debug, Serialize)]
 pub struct LabStatus {
-    /// Its directory.
     pub dir: std::path::PathBuf,
-    /// Its nodes.
+    /// The state of each coordinator.
     pub nodes: Vec<CoordinatorStatus>,
-    /// The leader that the node with the highest term names; 0: none.
+    /// Id of the Raft leader, according to the coordinator with the highest term. 0 if there is no
+    /// leader.
     pub leader: u64,
-    /// Its databases; absent when it has none.
+    /// The state of the databases. `None` if the lab has none, or if they were not queried.
     #[serde(flatten)]
     pub databases: Option<DatabasesView>,
-    /// Its own network; absent when it shares the machine's.
+    /// The lab's virtual network. `None` if the lab uses the host's network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<Network>,
-    /// Files to log in with.
+    /// TLS files for connecting to the coordinators.
     pub certificates: Certificates,
 }
 
-/// A node as it is now.
+/// A snapshot of the state of one lab coordinator.
 #[derive(Clone, Debug, Serialize)]
 pub struct CoordinatorStatus {
-    /// Its id.
     pub id: u64,
-    /// Its zone.
     pub zone: String,
-    /// `host:port` of its gRPC port.
+    /// gRPC address, as `host:port`.
     pub grpc: String,
-    /// `host:port` of its HTTP port.
+    /// HTTP address, as `host:port`.
     pub http: String,
-    /// `host:port` for the clients of Sentinel.
+    /// Address (`host:port`) for Redis Sentinel clients, if enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sentinel: Option<String>,
-    /// Its process; `None` when it is dead.
+    /// Process id, or `None` if the coordinator is dead.
     pub pid: Option<u32>,
-    /// What the process does.
+    /// Whether the process is running, suspended or dead.
     pub life: ProcessState,
-    /// Whether it would take requests: admitted to vote, a leader known, storage well.
+    /// True if the coordinator can serve requests: it is allowed to vote, knows the Raft leader,
+    /// and its storage is healthy.
     pub ready: bool,
-    /// What the node says it is; empty when it does not answer.
+    /// The Raft role that the coordinator reports. Empty if it does not answer.
     pub role: String,
-    /// Term it is in; 0 when it does not answer.
+    /// The coordinator's Raft term, or 0 if it does not answer.
     pub term: u64,
-    /// Leader it knows; 0: none.
+    /// Id of the Raft leader according to this coordinator, or 0 if it knows none.
     pub leader: u64,
-    /// Entries applied.
+    /// Index of the last applied Raft log entry.
     pub applied: u64,
-    /// Memory and processor time.
+    /// Memory and CPU usage, or `None` if the process is dead.
     pub usage: Option<ResourceUsage>,
-    /// Where its output goes.
+    /// Path of the coordinator's log file.
     pub log: std::path::PathBuf,
-    /// Where its data are.
     pub data_dir: std::path::PathBuf,
 }
 
-/// Connections to a lab's nodes, with one of its identities.
+/// gRPC connections to all coordinators of a lab, using one of its TLS identities.
 pub struct Connections {
     channels: BTreeMap<u64, Channel>,
 }
 
 impl Connections {
-    /// Prepares connections to every node; nothing is dialled yet.
+    /// Creates a lazy connection to every coordinator. Each is established on first use.
     ///
     /// # Errors
-    /// The certificates cannot be used.
+    /// Fails if the certificates cannot be loaded.
     pub fn new(lab: &Lab, pair: &IdentityFiles) -> Result<Self, TlsError> {
         let tls = Tls::load(TlsFiles {
             cert: pair.cert.clone(),
@@ -111,12 +110,12 @@ impl Connections {
         Ok(Self { channels })
     }
 
-    /// The connection to a node.
+    /// Returns the connection to the coordinator with this id.
     pub fn channel(&self, id: u64) -> Option<Channel> {
         self.channels.get(&id).cloned()
     }
 
-    /// A node's own view; `None` when it does not answer in time.
+    /// Fetches a coordinator's status. Returns `None` if the call fails or times out.
     pub async fn status(&self, id: u64) -> Option<StatusResponse> {
         let asked = method::STATUS.call(self.channel(id)?, &StatusRequest {});
         let answer = tokio::time::timeout(STATUS_TIMEOUT, asked).await;
@@ -124,14 +123,14 @@ impl Connections {
     }
 }
 
-/// Looks at every node and instance at once.
+/// Queries all coordinators and database instances concurrently.
 pub async fn inspect_lab(lab: &Lab, connections: &Connections) -> LabStatus {
     let (nodes, databases) =
         tokio::join!(inspect_coordinators(lab, connections), databases::view(lab));
     LabStatus { databases, ..nodes }
 }
 
-/// Looks at every node at once, and at no database.
+/// Queries all coordinators concurrently, without querying the databases.
 pub async fn inspect_coordinators(lab: &Lab, connections: &Connections) -> LabStatus {
     let mut queries = tokio::task::JoinSet::new();
     for node in &lab.nodes {
@@ -160,7 +159,8 @@ async fn inspect_coordinator(node: LabNode, channel: Option<Channel>) -> Coordin
         Some(channel) => {
             let mut health = HealthClient::new(channel.clone());
             let status = method::STATUS.call(channel, &StatusRequest {});
-            // Both at once: a node that does not answer costs the patience once.
+            // Send both requests concurrently, so that an unresponsive coordinator costs only one
+            // timeout.
             let asked = tokio::time::timeout(STATUS_TIMEOUT, async {
                 tokio::join!(status, health.check(HealthCheckRequest::default()))
             });
@@ -175,7 +175,8 @@ async fn inspect_coordinator(node: LabNode, channel: Option<Channel>) -> Coordin
         }
         None => (None, false),
     };
-    // After the question: a node that died meanwhile must not be shown alive and silent.
+    // Check the process after the requests, so that a coordinator that died meanwhile is shown as
+    // dead rather than unresponsive.
     let life = node.process.as_ref().map_or(ProcessState::Dead, |process| process.state());
     let usage = node.process.as_ref().and_then(|process| process.usage());
     let pid =

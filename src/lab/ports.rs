@@ -1,5 +1,5 @@
-//! Free ports on loopback that stay free: outside the range from which the kernel takes ports for
-//! outgoing connections, because a dead node's port must still be free when it is started again.
+//! Finds free loopback ports for a lab. They lie outside the kernel's ephemeral port range, so that
+//! a dead coordinator's port is still free when it restarts.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, TcpListener};
@@ -9,14 +9,15 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 
-/// Linux gives outgoing connections 32768-60999 unless told otherwise; 20000-31999 is below that
-/// and above the usual servers.
+/// Ports to choose from: below Linux's default ephemeral range (32768-60999), and above the ports
+/// of common servers.
 const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
-/// Tries before giving up: even with half the range taken, 1,000 misses do not happen.
+/// Number of random ports to try. This is ample even if half the range is in use.
 const TRIES: usize = 1_000;
 
-/// A process keeps only its newest claims, because each one takes a file descriptor. A lab needs at most 50.
+/// Maximum number of port claims that a process keeps, because each uses a file descriptor. The
+/// oldest is released first. A lab needs at most 50.
 const MAX_CLAIMS: usize = 128;
 
 static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
@@ -36,8 +37,9 @@ fn claim(port: u16) -> bool {
     true
 }
 
-/// Finds `count` ports that have no listener, and that no other lab has claimed. Another program may still
-/// take one first. The caller notices that when its server does not come up, and asks again.
+/// Finds `count` ports that have no listener and that no other lab has claimed, or returns `None`.
+/// Another program may still take one first, so the caller should retry if its server fails to
+/// start.
 pub fn find_free(count: usize) -> Option<Vec<u16>> {
     let mut random = rand::rng();
     let mut found = BTreeSet::new();

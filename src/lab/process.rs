@@ -1,9 +1,10 @@
-//! A process of the lab, known by more than its number, so that a recycled pid is never signalled.
+//! Identifies and signals the lab's processes, without ever signalling an unrelated process that
+//! has reused a pid.
 //!
-//! A pid alone names the process that has it now. Together with the kernel's boot id and the start
-//! time in `/proc/<pid>/stat` it names one process for ever. A signal goes through a pidfd that was
-//! opened *before* the start time was compared. The process can end between the comparison and the
-//! signal, but no other process can take its place.
+//! A process is identified by its pid, the kernel's boot id, and its start time in
+//! `/proc/<pid>/stat`. Signals go through a pidfd that is opened *before* the start time is
+//! compared. The process may exit between the comparison and the signal, but no other process can
+//! take its place.
 
 use std::fs;
 use std::io;
@@ -12,63 +13,63 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-/// One process, named for ever.
+/// Identifies one process uniquely, even across pid reuse and reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Its number.
     pub pid: u32,
-    /// When it started, in clock ticks since boot (field 22 of `/proc/<pid>/stat`).
+    /// Start time of the process, in clock ticks since boot (field 22 of `/proc/<pid>/stat`).
     pub start_ticks: u64,
-    /// Which boot of the machine.
+    /// The kernel's boot id when the process started.
     pub boot_id: String,
 }
 
-/// What a process is doing, as far as the lab cares.
+/// Whether a process is running, suspended or dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProcessState {
-    /// It runs or waits.
+    /// The process is running or sleeping.
     Running,
-    /// It was stopped by a signal (SIGSTOP) and does nothing.
+    /// The process is suspended by a signal (SIGSTOP).
     Frozen,
-    /// It is gone with all its threads, or a zombie that its parent has not collected.
+    /// The process and all its threads have exited. It may still be a zombie.
     Dead,
 }
 
 /// Signals that the lab sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessSignal {
-    /// SIGTERM: drain and end.
+    /// SIGTERM: shut down gracefully.
     Terminate,
-    /// SIGKILL: end at once.
+    /// SIGKILL: exit immediately.
     Kill,
-    /// SIGSTOP: freeze; connections stay open.
+    /// SIGSTOP: suspend the process. Its connections stay open.
     Freeze,
-    /// SIGCONT: go on.
+    /// SIGCONT: resume a suspended process.
     Thaw,
-    /// SIGQUIT: an immediate shutdown of PostgreSQL, which cleans up behind itself.
+    /// SIGQUIT: PostgreSQL's immediate shutdown, which still lets it clean up.
     Quit,
 }
 
 impl Process {
-    /// Names the process that has `pid` now.
+    /// Identifies the process that currently has `pid`.
     ///
     /// # Errors
-    /// There is none, or `/proc` cannot be read.
+    /// Fails if there is no such process, or if `/proc` cannot be read.
     pub fn identify(pid: u32) -> io::Result<Self> {
         let stat = read_stat(pid)?;
         Ok(Self { pid, start_ticks: stat.start_ticks, boot_id: boot_id()? })
     }
 
-    /// What it is doing.
+    /// Returns whether the process is running, suspended or dead.
     pub fn state(&self) -> ProcessState {
         let Ok(stat) = read_stat(self.pid) else { return ProcessState::Dead };
         if stat.start_ticks != self.start_ticks || boot_id().ok().as_ref() != Some(&self.boot_id) {
             return ProcessState::Dead;
         }
         match stat.state {
-            // A leader of a thread group is a zombie as soon as it has ended itself. Threads that
-            // still end hold its files: its ports and its lock on the data directory.
+            // The main thread becomes a zombie as soon as it exits. Other threads that are still
+            // exiting keep the process's files open, including its ports and its lock on the data
+            // directory.
             'Z' if stat.threads > 1 => ProcessState::Running,
             'Z' | 'X' | 'x' => ProcessState::Dead,
             'T' | 't' => ProcessState::Frozen,
@@ -76,15 +77,15 @@ impl Process {
         }
     }
 
-    /// Whether it is there at all, frozen or not.
+    /// Returns true if the process is running or suspended.
     pub fn is_alive(&self) -> bool {
         self.state() != ProcessState::Dead
     }
 
-    /// Sends a signal to exactly this process. `Ok(false)`: it was gone already.
+    /// Sends a signal to exactly this process. Returns `Ok(false)` if it has already exited.
     ///
     /// # Errors
-    /// The system refused (not our process).
+    /// Fails if the operating system refuses, for example because another user owns the process.
     pub fn signal(&self, fault: ProcessSignal) -> io::Result<bool> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
             return Ok(false);
@@ -111,14 +112,15 @@ impl Process {
         }
     }
 
-    /// Asks it to end (thawing it first, for a frozen process hears nothing but SIGKILL), and kills
-    /// it when it has not ended after `grace`. Returns once it is gone.
+    /// Sends SIGTERM, then SIGKILL if the process has not exited after `grace`, and waits for it to
+    /// exit. A suspended process is resumed so that it can handle SIGTERM.
     ///
     /// # Errors
-    /// The system refused a signal, or the process survived SIGKILL for five seconds (it hangs in
-    /// the kernel).
+    /// Fails if a signal is refused, or if the process survives SIGKILL for five seconds because it
+    /// is stuck in the kernel.
     pub async fn terminate(&self, grace: Duration) -> io::Result<()> {
-        // In this order: a thaw before SIGTERM would let the process act first.
+        // Send SIGTERM before SIGCONT. Otherwise a suspended process could do more work before it
+        // sees SIGTERM.
         self.signal(ProcessSignal::Terminate)?;
         self.signal(ProcessSignal::Thaw)?;
         if self.wait_for_exit(grace).await {
@@ -132,7 +134,7 @@ impl Process {
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     }
 
-    /// Waits until it is gone, at most `within`.
+    /// Waits at most `within` for the process to exit, and returns true if it did.
     pub async fn wait_for_exit(&self, within: Duration) -> bool {
         let deadline = Instant::now() + within;
         while self.is_alive() {
@@ -144,7 +146,7 @@ impl Process {
         true
     }
 
-    /// Memory and processor time used so far; `None` when it is gone.
+    /// Returns the process's memory and CPU usage, or `None` if it has exited.
     pub fn usage(&self) -> Option<ResourceUsage> {
         if !self.is_alive() {
             return None;
@@ -159,16 +161,17 @@ impl Process {
     }
 }
 
-/// What a process has used.
+/// Memory and CPU usage of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct ResourceUsage {
     /// Resident memory in KiB.
     pub rss_kib: u64,
-    /// User and system time since its start, in milliseconds.
+    /// User plus system CPU time since the process started, in milliseconds.
     pub cpu_ms: u64,
 }
 
-/// USER_HZ: 100 on every Linux that Regent runs on; part of the kernel's promise to user space.
+/// The kernel's `USER_HZ`. It is part of the user-space ABI, and is 100 on every Linux platform
+/// that Regent supports.
 const TICKS_PER_SECOND: u64 = 100;
 
 struct ProcStatFields {
@@ -185,7 +188,8 @@ fn read_stat(pid: u32) -> io::Result<ProcStatFields> {
     })
 }
 
-/// The name (field 2) may hold spaces and brackets; everything after the *last* bracket is numbers.
+/// Parses `/proc/<pid>/stat`. The process name (field 2) may contain spaces and parentheses, so
+/// parsing starts after the *last* closing parenthesis.
 fn parse_stat(text: &str) -> Option<ProcStatFields> {
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();

@@ -1,34 +1,38 @@
-//! Where the nodes and instances of a lab are, if they are in several regions, and how far these are apart.
+//! Assigns a lab's coordinators and instances to regions, and computes the simulated latencies
+//! between the regions.
 //!
-//! Each region hangs on one hub by a line of its own, so a distance is the sum of two lines.
+//! Each region has one link to a central hub, so the latency between two regions is the sum of
+//! their two links.
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The region of a lab that has no other.
+/// Name of the region in a single-region lab.
 pub const DEFAULT_REGION: &str = "lab";
-/// Names of links are made of it.
+/// Maximum length of a region name, which is limited because it becomes part of network interface
+/// names.
 const MAX_NAME_LEN: usize = 8;
 
-/// So many in each region: `eu:3,us:2`. A number alone means one region.
+/// Number of coordinators or instances per region, parsed from text such as `eu:3,us:2`. A plain
+/// number means a single region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionCounts {
-    /// All of them.
+    /// Total count over all regions.
     pub total: u64,
-    /// By region; empty: there is one region.
+    /// Name and count of each region. Empty if there is only one region.
     pub regions: Vec<(String, u64)>,
 }
 
 impl RegionCounts {
-    /// All in one region.
+    /// Places all `total` members in a single region.
     pub const fn single_region(total: u64) -> Self {
         Self { total, regions: Vec::new() }
     }
 
-    /// Region and zone of each of them, in order. Zones are letters, with their region in front where there
-    /// are several.
+    /// Returns the region and zone of each member, in order. Zones are letters, prefixed with the
+    /// region name if regions were specified.
     pub fn localities(&self) -> Vec<(String, String)> {
         let letter = |at: u64| char::from(b'a' + u8::try_from(at % 26).unwrap_or(0));
         if self.regions.is_empty() {
@@ -77,29 +81,29 @@ impl FromStr for RegionCounts {
     }
 }
 
-/// How long a packet takes from one region to another: `eu-us=40ms`.
+/// Network latency between two regions, written as `eu-us=40ms`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delay {
-    /// The two.
+    /// Names of the two regions.
     pub between: (String, String),
-    /// One way.
+    /// Latency in one direction.
     pub one_way: Duration,
 }
 
 /// A region of a lab's network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Region {
-    /// Its name.
     pub name: String,
-    /// From its machines to the hub, in milliseconds.
+    /// One-way latency from the region's machines to the central hub, in milliseconds.
     pub to_hub_ms: u64,
 }
 
-/// The line of each region, so that each two are as far apart as `delays` say. A region that they do not name
-/// is as far from the hub as the farthest.
+/// Computes each region's latency to the central hub, so that the latencies between regions match
+/// `delays`. A region that `delays` does not mention gets the highest of the computed latencies.
 ///
 /// # Errors
-/// A region that is not there, or distances that no hub has.
+/// Fails if a delay refers to an unknown region or to the same region twice, or if a single hub
+/// cannot produce the delays.
 pub fn compute_hub_latencies(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
     let at = |name: &String| {
         let known = names.iter().position(|one| one == name);
@@ -125,7 +129,7 @@ pub fn compute_hub_latencies(names: &[String], delays: &[Delay]) -> Result<Vec<R
             .map(|it| it.2)
     };
     let mut lines: Vec<Option<u64>> = vec![None; names.len()];
-    // Three regions with all their distances say how far each is from the hub.
+    // The three pairwise latencies among three regions determine each region's latency to the hub.
     for &(a, b, ab) in &pairs {
         let third = (0..names.len()).filter(|c| *c != a && *c != b);
         for (ac, bc) in third.filter_map(|c| Some((between(a, c)?, between(b, c)?))) {

@@ -1,10 +1,10 @@
-//! Instances without a database: agents that speak the real protocol over the real port, obey at
-//! once, and guard nothing. With them routes change in milliseconds, so that what routers make of
-//! that can be tried without PostgreSQL, and one machine can play a fleet. They prove nothing about
-//! a failover itself.
+//! Simulated agents that have no database. They use the real protocol and port, apply each desired
+//! role immediately, and fence nothing.
 //!
-//! They share one WAL, so each of them holds all of it.
-//! They report and renew at the [`Tempo`] of real agents.
+//! They change routes within milliseconds, so routers can be tested without PostgreSQL, and one
+//! machine can simulate a large fleet. They prove nothing about the safety of a failover. The
+//! instances of a service share one simulated WAL, so none ever lags. They report and renew at the
+//! same intervals as real agents (see [`PollingMode`]).
 
 mod probes;
 mod shared;
@@ -34,30 +34,31 @@ use tokio::time::Instant;
 use probes::SimulatedProbes;
 pub use shared::SimulatedServiceState;
 
-/// Before a session or a stream is opened again.
+/// Delay before reopening a session or a stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
-/// One of them.
+/// A simulated database instance.
 #[derive(Clone, Debug)]
 pub struct SimulatedInstance {
-    /// As declared.
+    /// The instance's name in the service declaration.
     pub name: InstanceName,
-    /// Drawn once: its disk, and the nonce of its only start.
+    /// Random value that serves as both the disk id and the nonce of the agent's only start.
     pub disk_id: u64,
-    /// Where its agent answers health checks.
+    /// Address at which the instance's agent answers health checks.
     pub check_address: String,
-    /// Whether it takes writes, as its agent would say.
+    /// True while the instance accepts writes, as its agent would report.
     pub accepts_writes: Arc<AtomicBool>,
 }
 
 impl SimulatedInstance {
-    /// Whether it takes writes now.
+    /// Returns true if the instance currently accepts writes.
     pub fn is_writable(&self) -> bool {
         self.accepts_writes.load(Ordering::SeqCst)
     }
 }
 
-/// A session that ends as that of a lost host does: no node is told.
+/// A session that is abandoned on drop without notifying the coordinators, as if its host had
+/// failed.
 struct AbandonOnDrop(Session);
 
 impl Drop for AbandonOnDrop {
@@ -66,7 +67,8 @@ impl Drop for AbandonOnDrop {
     }
 }
 
-/// Plays `one` for as long as the task lives. To end the task is to lose the host.
+/// Runs the simulated agent of instance `one` until the task is cancelled. Cancelling the task
+/// simulates the loss of the host.
 pub async fn simulate_agent(
     client: Client,
     service: ServiceName,
@@ -78,7 +80,7 @@ pub async fn simulate_agent(
     client.choose_nearby_coordinator(&service).await;
     loop {
         shared.wait_until_not_silent(&one.name).await;
-        // What a session holds outlives a stream: a node that is gone takes nothing from it.
+        // Reuse the session across streams, because its leases survive the loss of a coordinator.
         if session.as_ref().is_none_or(|open| open.0.over().is_some()) {
             one.accepts_writes.fetch_and(shared.confirms_quorum(), Ordering::SeqCst);
             let options = SessionOptions { ttl: Duration::from_secs(3), ..Default::default() };
@@ -112,34 +114,37 @@ pub async fn simulate_agent(
     }
 }
 
-/// One stream of a session.
+/// State of a simulated agent for the duration of one stream to a coordinator.
 struct StreamState<'a> {
     instance: &'a SimulatedInstance,
     service: &'a ServiceName,
     shared: &'a SimulatedServiceState,
     boot: &'a mut u64,
-    /// The highest directive that it obeyed: what a start has to know of.
+    /// Number of the newest directive (desired role) that the agent has applied. It is reported
+    /// with each agent start.
     last_directive: &'a mut DirectiveNumber,
     last_request_id: u64,
-    /// The newest request, until its answer. Each repetition would be an entry of a log that is slow already.
+    /// The newest request that is still unanswered. It is not sent again, because each repeat would
+    /// add an entry to a Raft log that is already slow.
     pending_request: Option<AgentLogRequest>,
     has_repeated_start: bool,
-    /// The grant that its renewals name.
+    /// Revision of the grant (the log entry that made this instance the primary) to which its lease
+    /// renewals refer.
     grant_revision: Revision,
     holds_lease: bool,
     probes: SimulatedProbes,
-    /// The last report; `None`: the next one is news.
+    /// The last report sent. `None` forces the next report to be sent immediately.
     last_report: Option<Observation>,
     /// When the next report is due.
     next_report_at: ClockReading,
-    /// When it last had news.
+    /// When the agent last had a change to report.
     last_change_at: ClockReading,
-    /// When it last had a doubt.
+    /// When the agent last saw a sign of a fault, or was neither a primary nor a following standby.
     last_suspicion_at: ClockReading,
 }
 
 impl StreamState<'_> {
-    /// Ends when the session is over, or the stream broke.
+    /// Runs the simulated agent until its session ends or the stream breaks.
     async fn run(mut self, client: &Client, session: &Session) -> Option<()> {
         let hold = session.hold();
         let start = self.agent_start(&hold);
@@ -156,7 +161,8 @@ impl StreamState<'_> {
         let (mut changes, mut losses) = (hold.subscribe(), self.shared.watch_failures());
         let (mut instruction, mut next_turn) = (None, Instant::now());
         loop {
-            // Most turns are for the acknowledgement of a renewal, which changes nothing that it sees.
+            // Most wake-ups are renewal acknowledgements, which change nothing observable and so
+            // need no new probe.
             let mut should_poll = true;
             tokio::select! {
                 heard = stream.receiver.next() => match heard.ok()?? {
@@ -181,7 +187,8 @@ impl StreamState<'_> {
                 () = tokio::time::sleep_until(next_turn), if instruction.is_some() => {}
             }
             if self.shared.is_silent(&self.instance.name) {
-                // The stream and the connections stay open, and carry nothing.
+                // Simulate an unresponsive host: the stream and connections stay open but carry no
+                // traffic.
                 hold.abandon();
                 self.instance.accepts_writes.store(false, Ordering::SeqCst);
                 self.shared.wait_until_not_silent(&self.instance.name).await;
@@ -215,7 +222,8 @@ impl StreamState<'_> {
         }
     }
 
-    /// Obeys, and reports if it is time or there is news. Returns the time until the next turn.
+    /// Applies the desired role, and sends a report if one is due or something has changed. Returns
+    /// the time until the next step.
     fn step(
         &mut self,
         instruction: &Instruction,
@@ -254,7 +262,7 @@ impl StreamState<'_> {
         timers.chain([self.next_report_at]).map(|at| at.since(now)).min()
     }
 
-    /// Sets the tempo by what it sees. Returns the report, if one is due.
+    /// Probes the simulated state and adjusts the poll interval. Returns a report if one is due.
     fn poll(&mut self, instruction: &Instruction, now: ClockReading) -> Option<Observation> {
         let mut seen = self.probes.observe(self.instance, self.shared, instruction, now);
         let follows = matches!(instruction.directive.order, DesiredRole::Follow { .. });
@@ -320,7 +328,8 @@ impl StreamState<'_> {
                 }
                 let is_held = instruction.lease_revision > Revision(0)
                     && hold.is_held(instruction.lease_revision);
-                // A real agent wakes when its lease ends or returns.
+                // Report immediately, because a real agent wakes up when it loses or regains its
+                // lease.
                 if std::mem::replace(&mut self.holds_lease, is_held) != is_held {
                     self.last_report = None;
                 }

@@ -1,4 +1,4 @@
-//! Starting processes that outlive this program, and reading what they said last.
+//! Starts background processes that outlive this program, and reads the end of their logs.
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
@@ -12,34 +12,37 @@ use crate::process::Process;
 /// How many lines of a log an error message quotes.
 const QUOTED_LINES: usize = 5;
 
-/// Starts `binary`, with its output appended to `log`, and names the process.
+/// Starts `binary` in the background, with its output appended to `log`, and returns the identity
+/// of the process.
 ///
 /// # Errors
-/// The system's; a program that does not exist is found out by the shell, in `log`.
+/// Returns any I/O error. A missing program is not reported here: the shell writes that error to
+/// `log`.
 pub fn detached(binary: &Path, words: &[OsString], home: &Path, log: &Path) -> io::Result<Process> {
     let log = OpenOptions::new().create(true).append(true).open(log)?;
     let errors = log.try_clone()?;
-    // Through a shell, which closes what this program may have inherited from its own caller (a
-    // test's pipe, a build tool's): a server that outlives us must not hold it open. Everything
-    // that Regent itself opens is closed on exec. The shell replaces itself: the pid stays.
+    // Start through a shell that closes inherited file descriptors, such as the pipe of a test or
+    // build tool, which a long-running server must not keep open. Regent's own descriptors are
+    // close-on-exec. The shell then execs the program, so the pid stays the same.
     let child = Command::new("/bin/sh")
         .arg("-c")
         .arg("exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; exec \"$0\" \"$@\"")
         .arg(binary)
         .args(words)
         .current_dir(home)
-        // Settings for a client must not reach a server.
+        // The server must not inherit the client's configuration.
         .env_remove("REGENT_CONFIG")
         .stdin(Stdio::null())
         .stdout(log)
         .stderr(errors)
-        // Its own group: Ctrl-C at our terminal is not meant for it.
+        // Use a separate process group, so that Ctrl-C in the caller's terminal does not reach the
+        // server.
         .process_group(0)
         .spawn()?;
     Process::identify(child.id())
 }
 
-/// The end of a log, for an error message.
+/// Returns the last lines of a log file, joined into one line for an error message.
 pub fn log_tail(log: &Path) -> String {
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.unwrap_or_default();

@@ -1,8 +1,8 @@
-//! regent-names: host names that go on resolving while DNS is away.
+//! regent-names: a host name resolver that keeps working during a DNS outage.
 //!
-//! DNS can fail together with a primary, and a failover must not wait for it. So a process remembers the last
-//! addresses of each name, and uses them while a lookup fails or takes long. An address proves no identity:
-//! callers still verify certificates against the name.
+//! DNS can fail together with a primary, and a failover must not wait for it. So the process caches
+//! the last addresses of each name, and uses them while lookups fail or are slow. An address proves
+//! no identity, so callers still verify TLS certificates against the name.
 
 mod threads;
 
@@ -18,21 +18,21 @@ use tokio::sync::watch;
 
 pub use crate::threads::BlockingPool;
 
-/// A name that is used is looked up again after this time.
+/// Age after which a cached name is looked up again when it is used.
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
-/// The same for a name that may be needed later.
+/// Age after which a prefetched name, which may be needed later, is looked up again.
 const PREFETCH_REFRESH_AFTER: Duration = Duration::from_secs(30);
-/// The caller that begins a lookup waits so long for it, if it could go on with the last addresses.
+/// How long the caller that starts a lookup waits for it before using the cached addresses.
 const REFRESH_WAIT: Duration = Duration::from_millis(50);
 
 type LookupFn = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
-/// `None` while the lookup runs.
+/// The result of a lookup, or `None` while it is still running.
 type LookupOutcome = Option<io::Result<()>>;
 
 #[derive(Default)]
 struct CachedHost {
     addresses: Vec<IpAddr>,
-    /// When the newest lookup began, and how it ends.
+    /// Start time of the latest lookup, and a channel that delivers its result.
     latest_lookup: Option<(Instant, watch::Receiver<LookupOutcome>)>,
 }
 
@@ -52,8 +52,8 @@ impl CachingResolver {
         self.entries.lock().get(host).map(|it| it.addresses.clone()).unwrap_or_default()
     }
 
-    /// Begins a lookup, unless one runs or is younger than `age`. Returns the newest one, and whether it is
-    /// new.
+    /// Starts a lookup, unless one is running or began less than `age` ago. Returns the result
+    /// channel of the latest lookup, and whether this call started it.
     fn refresh(
         &self,
         host: &str,
@@ -96,15 +96,17 @@ impl CachingResolver {
     }
 }
 
-/// The addresses of a host name, or the address that `host` is.
+/// Returns the addresses of a host name, from the cache if DNS fails or is slow. An IP address is
+/// returned as it is.
 ///
 /// # Errors
-/// The resolver's, if this process has never resolved the name.
+/// Returns the resolver's error only if this process has never resolved the name.
 pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     RESOLVER.resolve(host).await
 }
 
-/// The last addresses of a host name, without a lookup. Empty for an unknown name, and for an address.
+/// Returns the cached addresses of a host name without a lookup. The result is empty for an unknown
+/// name or an IP address.
 pub fn cached_addresses(host: &str) -> Vec<IpAddr> {
     RESOLVER.cached_addresses(host)
 }
@@ -114,22 +116,23 @@ fn split_host_port(address: &str) -> Option<(&str, u16)> {
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
-/// Looks the host of `host:port` up in the background, for a later connection. It is cheap to call often.
+/// Resolves the host of `host:port` in the background, for a later connection. It is cheap to call
+/// often.
 pub fn prefetch(address: &str) {
     if let Some((host, _)) =
         split_host_port(address).filter(|(host, _)| host.parse::<IpAddr>().is_err())
     {
-        // The connection itself tries again.
+        // A failure is ignored, because connecting repeats the lookup.
         let _ = RESOLVER.refresh(host, PREFETCH_REFRESH_AFTER);
     }
 }
 
-/// Connects to the first address of `host:port` that accepts.
+/// Connects to `host:port`, trying each of the host's addresses in turn.
 ///
 /// # Errors
-/// As [`resolve`], or the last address's.
+/// Fails if the name cannot be resolved, or with the last address's connection error.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    // An address of IPv6 may have a zone, which only this form keeps.
+    // Parse a socket address first, because only `SocketAddr` keeps the zone id of an IPv6 address.
     if let Ok(address) = address.parse::<SocketAddr>() {
         return TcpStream::connect(address).await;
     }

@@ -1,34 +1,35 @@
-//! Threads for calls that may block for good, such as a lookup, or a write to a dead disk.
+//! A thread pool for calls that may block forever, such as a DNS lookup or a write to a dead disk.
 //!
-//! A call never waits behind another one, and neither a runtime nor the process waits for it at its end.
-//! tokio's blocking pool promises neither. A thread whose call has returned is kept for the next call.
+//! Unlike in tokio's blocking pool, a call never queues behind another, and neither the runtime nor
+//! the process waits for it at shutdown. Idle threads are reused.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 
 use parking_lot::Mutex;
 
-/// More calls than this run at once only while something hangs.
+/// Maximum number of idle threads to keep. More calls than this run at once only while something
+/// hangs.
 const MAX_IDLE: usize = 8;
 
 type BlockingCall = Box<dyn FnOnce() + Send>;
 
-/// The threads for one kind of call.
+/// A pool of threads for one kind of blocking call.
 pub struct BlockingPool {
     name: &'static str,
     idle: Mutex<Vec<Sender<BlockingCall>>>,
 }
 
 impl BlockingPool {
-    /// Each thread gets this name.
+    /// Creates an empty pool whose threads will have this name.
     pub const fn new(name: &'static str) -> Self {
         Self { name, idle: Mutex::new(Vec::new()) }
     }
 
-    /// Begins `call` at once.
+    /// Starts `call` immediately on an idle or new thread.
     ///
     /// # Errors
-    /// No thread is idle, and the system refuses a new one.
+    /// Fails if no thread is idle and a new one cannot be spawned.
     pub fn run(&'static self, call: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let idle = self.idle.lock().pop();
         let thread = idle.map_or_else(|| self.spawn_thread(), Ok)?;

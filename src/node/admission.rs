@@ -1,23 +1,23 @@
-//! Whether a node may vote. A node whose disk went back in time may not (protocol.md B).
+//! Decides whether a coordinator may vote. One whose disk was rolled back must not, because it has
+//! forgotten votes or entries that it acknowledged.
 //!
-//! Both sides of every call between nodes show which start of which disk they are. A node compares
-//! this with the newest start that it knows of the other node: from the replicated state, and from
-//! what it heard since. A node that starts asks the other voters first. It neither votes nor
-//! campaigns until a majority of the voters (itself included) has not objected. One objection is
-//! enough for quarantine, and nothing in this process ends a quarantine. The reason: the disk has
-//! forgotten votes or entries that the node acknowledged. The way back is a new node id on an empty
-//! disk.
+//! In every call between coordinators, both sides send their disk id and boot counter. The receiver
+//! compares them with the newest start that it knows of the sender, from the replicated state or
+//! from earlier calls. A starting coordinator neither votes nor campaigns until a majority of the
+//! voters, itself included, has accepted it. A single objection quarantines it for the rest of the
+//! process. After a rollback, it must rejoin with a new id and an empty disk.
 //!
-//! The boot counter does not reveal an image of the disk that was taken during the newest boot. So
-//! every node remembers what each other node has promised (votes, acknowledged entries), and every
-//! process says what its disk held when it started.
+//! The boot counter does not reveal a disk image that was taken during the newest boot. So each
+//! coordinator also remembers the votes and entries that the others have acknowledged, and each
+//! process reports what its disk contained at startup.
 //!
-//! These checks miss two cases. The first is a promise that was heard only by nodes which have been
-//! restarted since, or one of the last second that the leader did not hear. The second is a
-//! majority that has itself lost the record of a start. A majority has a start in its log soon
-//! after it happened, and any two majorities share a node. But a node that lags behind that record
-//! does not object. Asking all nodes would reveal this case too, but then no node could restart
-//! while another one is down.
+//! These checks miss two cases:
+//!
+//! - An acknowledgement that is known only to coordinators that have since restarted, or one from
+//!   the last second that the leader did not receive.
+//! - A majority that lacks the record of a start. A start reaches a majority's log soon, and any
+//!   two majorities overlap, but a coordinator that lags behind that record does not object. Asking
+//!   all coordinators would reveal this, but then none could restart while another is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,28 +32,30 @@ use tonic::metadata::MetadataMap;
 
 use crate::start::{CoordinatorStart, disk_state_from_metadata, incarnation_from_metadata};
 
-/// Nodes whose starts are remembered; far above any real cluster, so that it bounds only nonsense.
+/// Maximum number of coordinators whose starts are remembered. It is far above any real cluster
+/// size, and only limits memory use on bogus input.
 const MAX_TRACKED_PEERS: usize = 1024;
 
-/// Whether this node may vote.
+/// Whether this coordinator may vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdmissionState {
-    /// Too few others have answered yet.
+    /// Too few other voters have accepted this coordinator so far.
     Asking,
-    /// A majority did not object.
+    /// A majority accepted this coordinator, and nobody objected.
     Admitted,
-    /// A node, the log or a mark on the disk objected. The reason is for people.
+    /// Another coordinator, the Raft log or a marker on disk objected, so this coordinator must not
+    /// vote.
     Quarantined {
-        /// The objection.
+        /// The objection, as text for operators.
         why: String,
-        /// The objection is about this disk. So it holds for ever, and is noted on the disk. Any
-        /// other objection may be gone after the next start with another setting (the cluster's
-        /// name, a certificate).
+        /// True if the objection concerns this disk, so that it is permanent and is recorded on the
+        /// disk. Other objections may disappear after a restart with a different setting, such as
+        /// the cluster name or a certificate.
         is_about_disk: bool,
     },
 }
 
-/// What the replicated state says of the nodes, as far as it was applied here.
+/// A copy of the locally applied state's information about the coordinators.
 #[derive(Default)]
 struct AppliedMembership {
     boots: BTreeMap<NodeId, CoordinatorStart>,
@@ -61,51 +63,54 @@ struct AppliedMembership {
     incarnation: Incarnation,
 }
 
-/// What is known of all nodes' starts, this one's standing among them.
+/// Tracks the known process starts of all coordinators, and whether this coordinator may vote.
 pub struct Admission {
     node: NodeId,
     start: CoordinatorStart,
     accepted_starts: Mutex<BTreeMap<NodeId, CoordinatorStart>>,
     applied: RwLock<AppliedMembership>,
-    /// The most that each node is known to have promised.
+    /// The highest vote and log position that each coordinator is known to have acknowledged.
     acknowledged: Mutex<BTreeMap<NodeId, DurablePosition>>,
-    /// Rises whenever a new start of any node becomes known: then every stream is judged again.
+    /// Incremented whenever a new start of any coordinator may have become known, so that every
+    /// open stream is validated again.
     starts_version: AtomicU64,
     state: watch::Sender<AdmissionState>,
     peer_incarnation: Mutex<Option<(NodeId, Incarnation)>>,
 }
 
-/// A node does not belong to this node's incarnation of the cluster.
+/// The error for a peer that does not belong to this coordinator's cluster incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncarnationMismatch {
-    /// It belongs to another incarnation.
+    /// The peer belongs to a different cluster incarnation.
     #[error(
         "coordinator {node} belongs to generation {theirs} of the cluster, but this coordinator \
          belongs to generation {ours} (a restore or recovery starts a new generation)"
     )]
     Other {
-        /// Which node.
+        /// The peer's id.
         node: NodeId,
-        /// Its life.
+        /// The peer's cluster incarnation.
         theirs: Incarnation,
-        /// This node's.
+        /// This coordinator's cluster incarnation.
         ours: Incarnation,
     },
-    /// It has no state and is no member; the entry that makes it one may be on its way.
+    /// The peer has no state and is not a member. The entry that adds it may not have been applied
+    /// here yet.
     #[error(
         "coordinator {node} has no data and is not a member of this cluster (generation {ours}); \
          if it has not been added yet, run `regent members add`"
     )]
     Unknown {
-        /// Which node.
+        /// The peer's id.
         node: NodeId,
-        /// This node's life.
+        /// This coordinator's cluster incarnation.
         ours: Incarnation,
     },
 }
 
 impl Admission {
-    /// Nothing is known yet; this node is `node` with `start`.
+    /// Creates the admission state for coordinator `node` in its current process `start`, knowing
+    /// nothing about its peers.
     pub fn new(node: NodeId, start: CoordinatorStart) -> Self {
         Self {
             node,
@@ -119,12 +124,12 @@ impl Admission {
         }
     }
 
-    /// The cluster's row was applied, or the whole state was replaced. The caller has locked the
-    /// state. So the needed parts are copied: a judgement of a call must not wait for `apply`.
+    /// Updates the membership after the cluster's row was applied or the whole state was replaced.
+    /// It copies what it needs, so that validating a call never waits for `apply`.
     ///
-    /// The log may know a later start of this very node than the one that runs. Then this disk is
-    /// an old copy and the log was fetched from the other nodes since, or a copy of this disk runs
-    /// elsewhere.
+    /// Quarantines this coordinator if the Raft log records a later start of it than the running
+    /// one. Either this disk is an old copy that has since fetched the log from its peers, or a
+    /// copy of this disk is running elsewhere.
     pub fn update_from_state(&self, state: &ReplicatedState) {
         let cluster = state.cluster();
         *self.applied.write() = AppliedMembership {
@@ -144,12 +149,12 @@ impl Admission {
         }
     }
 
-    /// This node's standing, kept current.
+    /// Returns a receiver that follows whether this coordinator may vote.
     pub fn watch_state(&self) -> watch::Receiver<AdmissionState> {
         self.state.subscribe()
     }
 
-    /// Why this node may not vote; `None` when it may, or may soon.
+    /// Returns the reason why this coordinator is quarantined, or `None` if it is not.
     pub fn quarantine_reason(&self) -> Option<String> {
         match &*self.state.borrow() {
             AdmissionState::Quarantined { why, .. } => Some(why.clone()),
@@ -157,7 +162,8 @@ impl Admission {
         }
     }
 
-    /// A majority did not object. Does nothing after a quarantine.
+    /// Admits this coordinator after a majority has accepted it, unless it is quarantined. Returns
+    /// true if it is now admitted.
     pub fn admit(&self) -> bool {
         self.state.send_if_modified(|standing| {
             let admitted = *standing == AdmissionState::Asking;
@@ -169,8 +175,8 @@ impl Admission {
         *self.state.borrow() == AdmissionState::Admitted
     }
 
-    /// There is an objection to this disk: the node must not vote any more. The first reason that
-    /// is about the disk stays.
+    /// Quarantines this coordinator because its disk cannot be trusted. Only the first reason that
+    /// concerns the disk is kept.
     pub fn quarantine_self(&self, why: String) {
         self.state.send_if_modified(|standing| {
             let first =
@@ -188,8 +194,8 @@ impl Admission {
         });
     }
 
-    /// There is an objection to this process, but not to its disk: the process does not vote. The
-    /// first reason stays.
+    /// Stops this process from voting, because of an objection that does not concern its disk. Only
+    /// the first reason is kept.
     pub fn quarantine_process(&self, why: String) {
         self.state.send_if_modified(|standing| {
             let first = !matches!(standing, AdmissionState::Quarantined { .. });
@@ -207,24 +213,26 @@ impl Admission {
         });
     }
 
-    /// The newest start known of `node`: what the log says, or what was heard since.
+    /// Returns the newest known start of `node`, from the Raft log or from a later call.
     fn newest_start(&self, node: NodeId) -> Option<CoordinatorStart> {
         let recorded = self.recorded_start(node);
         let heard = self.accepted_starts.lock().get(&node).copied();
         match (recorded, heard) {
-            // The log wins unless the process we heard is a later boot of the very same disk.
+            // The Raft log wins, unless the process that called has the same disk and at least the
+            // logged boot number.
             (Some(log), Some(ear)) if ear.disk == log.disk && ear.boot >= log.boot => Some(ear),
             (Some(log), _) => Some(log),
             (None, heard) => heard,
         }
     }
 
-    /// The newest start of `node` in the log.
+    /// Returns the newest start of `node` that the Raft log records.
     pub fn recorded_start(&self, node: NodeId) -> Option<CoordinatorStart> {
         self.applied.read().boots.get(&node).copied()
     }
 
-    /// A process that may speak for `node` has promised this, and the promise is on its disk.
+    /// Records that an accepted process of `node` has durably acknowledged this vote and log
+    /// position.
     pub fn record_acknowledged(&self, node: NodeId, held: DurablePosition) {
         let mut promised = self.acknowledged.lock();
         let has_capacity = promised.len() < MAX_TRACKED_PEERS;
@@ -235,12 +243,13 @@ impl Admission {
         }
     }
 
-    /// The most that `node` is known to have promised.
+    /// Returns the highest vote and log position that `node` is known to have acknowledged.
     pub fn highest_acknowledged(&self, node: NodeId) -> Option<DurablePosition> {
         self.acknowledged.lock().get(&node).copied()
     }
 
-    /// Why a disk that held this when its process started is not the one that `node` promised with.
+    /// Returns an objection if `held`, the disk's content at process start, is less than what
+    /// `node` had already acknowledged.
     fn lost_writes_objection(&self, node: NodeId, held: DurablePosition) -> Option<String> {
         let promised = self.highest_acknowledged(node).filter(|promised| held < *promised)?;
         let show = |it: DurablePosition| {
@@ -254,13 +263,14 @@ impl Admission {
         ))
     }
 
-    /// Whether a process may speak for `node`. The process says that it is `start`, and what its
-    /// disk held when it started. An accepted start is remembered. The boot counter alone does not
-    /// reveal an image that was taken during the newest boot: the next start from that image counts
-    /// one more, as an honest start does.
+    /// Checks whether a process may act as coordinator `node`, and remembers its `start` if so.
+    ///
+    /// `held` is what its disk contained at startup. The boot counter alone does not reveal an
+    /// image that was taken during the newest boot, because a start from that image increments it
+    /// like any other start.
     ///
     /// # Errors
-    /// Says what speaks against it, for people.
+    /// The objection, as text for operators.
     pub fn validate_start(
         &self,
         node: NodeId,
@@ -269,10 +279,10 @@ impl Admission {
     ) -> Result<(), String> {
         let judged = self.accepted_starts.lock().get(&node) == Some(&start);
         if let Some(newest) = self.newest_start(node) {
-            // This node has judged this very start before. The process may have promised more
-            // since, so its promises are no longer compared with what its disk held at the start. A
-            // start that only the log has is judged here: the nodes that recorded it may have heard
-            // of fewer promises.
+            // This start was already validated here. The process may have acknowledged more since,
+            // so do not compare with its disk's content at startup again. A start that is known
+            // only from the Raft log must still be validated, because the coordinators that
+            // recorded it may have known of fewer acknowledgements.
             if newest == start && judged {
                 return Ok(());
             }
@@ -280,7 +290,8 @@ impl Admission {
                 return Err(why);
             }
         }
-        // A process that does not say what its disk held is judged as if the disk had held nothing.
+        // A process that does not report its disk's content is treated as if the disk had been
+        // empty.
         if let Some(why) = self.lost_writes_objection(node, held.unwrap_or_default()) {
             return Err(why);
         }
@@ -293,11 +304,11 @@ impl Admission {
         Ok(())
     }
 
-    /// As [`Self::judge`], for the metadata of a request or an answer. It judges the incarnation as
-    /// well.
+    /// Like [`Self::validate_start`], but reads the start from the metadata of a request or
+    /// response, and also checks the cluster incarnation.
     ///
     /// # Errors
-    /// Says what speaks against it, or that the metadata is missing.
+    /// The objection, or that the metadata is missing.
     pub fn validate_metadata(&self, node: NodeId, metadata: &MetadataMap) -> Result<(), String> {
         let start = CoordinatorStart::from_metadata(metadata).ok_or_else(|| {
             format!(
@@ -309,16 +320,16 @@ impl Admission {
         self.validate_start(node, start, disk_state_from_metadata(metadata))
     }
 
-    /// Whether `node` belongs to this node's incarnation. After a recovery the old majority may
-    /// come back. It belongs to another incarnation, and its entries and votes must not mix with
-    /// those of this one.
+    /// Checks that `node` belongs to this coordinator's cluster incarnation. After a recovery the
+    /// old majority may return, and its entries and votes must not mix with those of the new
+    /// incarnation.
     ///
-    /// A node without a state has no incarnation yet. If this node has one, the other node counts
-    /// only as a committed member. Otherwise an old node that was installed anew could win this
-    /// node over for a cluster of the old members.
+    /// A coordinator without state has no incarnation yet. If this coordinator has one, it accepts
+    /// such a peer only if the peer is a committed member. Otherwise a reinstalled old coordinator
+    /// could draw this one into a cluster of the old members.
     ///
     /// # Errors
-    /// Says which life each belongs to, or that the node is not known yet.
+    /// The incarnations differ, or the peer is not known as a member yet.
     pub fn validate_incarnation(
         &self,
         node: NodeId,
@@ -335,39 +346,42 @@ impl Admission {
         if self.is_member(node) { Ok(()) } else { Err(IncarnationMismatch::Unknown { node, ours }) }
     }
 
-    /// Whether the committed membership, as far as it was applied here, has `node` in it.
+    /// True if `node` is in the committed membership, as far as it has been applied here.
     fn is_member(&self, node: NodeId) -> bool {
         self.applied.read().members.contains(&node)
     }
 
-    /// Another node said which life of the cluster it belongs to; counter 0 is none.
+    /// Records the cluster incarnation that a peer reported. A counter of 0 means none, and is
+    /// ignored.
     pub fn record_peer_incarnation(&self, node: NodeId, life: Incarnation) {
         if life.counter > 0 {
             *self.peer_incarnation.lock() = Some((node, life));
         }
     }
 
-    /// A node that said that it belongs to a life of the cluster.
+    /// Returns a peer that reported an existing cluster incarnation, if any has.
     pub fn peer_incarnation(&self) -> Option<(NodeId, Incarnation)> {
         *self.peer_incarnation.lock()
     }
 
-    /// The incarnation of this node's state; counter 0 while there is none.
+    /// Returns the cluster incarnation of this coordinator's state. Its counter is 0 while there is
+    /// none.
     pub fn incarnation(&self) -> Incarnation {
         self.applied.read().incarnation
     }
 
-    /// Judges the node that opens a stream, and keeps what is needed to judge it again.
+    /// Validates the coordinator that opens a stream, and returns a permit with which it can be
+    /// validated again later.
     ///
     /// # Errors
-    /// As [`Self::judge_metadata`].
+    /// As [`Self::validate_metadata`].
     pub fn admit_stream(
         self: &Arc<Self>,
         node: NodeId,
         metadata: &MetadataMap,
     ) -> Result<PeerStreamPermit, String> {
-        // Read before the judgement: a start that becomes known meanwhile makes the next judgement
-        // due.
+        // Read the version before validating, so that a start that becomes known meanwhile triggers
+        // another validation.
         let validated_version = self.starts_version.load(Ordering::Acquire);
         self.validate_metadata(node, metadata)?;
         let start = CoordinatorStart::from_metadata(metadata)
@@ -377,11 +391,12 @@ impl Admission {
     }
 }
 
-/// The right of one start of a node to go on speaking on a stream. The stream may outlive the
-/// right: the node may be started from another copy of its disk meanwhile.
+/// Permission for one process of a peer coordinator to keep using a stream. It can become invalid
+/// while the stream is open, if the peer is started from another copy of its disk.
 ///
-/// The node's incarnation is judged only once. A new member's state goes through the earlier
-/// incarnations on its way to the present one. This must not end the stream that brings the state.
+/// The cluster incarnation is checked only when the stream opens. A new member's state passes
+/// through earlier incarnations while it catches up, which must not end the stream that delivers
+/// the state.
 pub struct PeerStreamPermit {
     admission: Arc<Admission>,
     node: NodeId,
@@ -391,15 +406,16 @@ pub struct PeerStreamPermit {
 }
 
 impl PeerStreamPermit {
-    /// The node that this right belongs to.
+    /// Returns the coordinator to which this permit belongs.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Judges again if a new start of any node became known since. Otherwise this costs one load.
+    /// Validates the peer again if a new start of any coordinator has become known. Otherwise this
+    /// costs one atomic load.
     ///
     /// # Errors
-    /// Says what speaks against it now.
+    /// The objection to the peer.
     pub fn revalidate(&mut self) -> Result<(), String> {
         let learned = self.admission.starts_version.load(Ordering::Acquire);
         if learned != self.validated_version {

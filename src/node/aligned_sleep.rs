@@ -1,14 +1,15 @@
-//! Common instants for the periodic duties of a node.
+//! Aligns the wake-ups of a coordinator's periodic tasks.
 //!
-//! Waking an idle process costs more than most duties do. So pauses end on multiples of their period on
-//! the wall clock, and duties with periods that divide each other share a wake-up. Nodes with synchronised
-//! clocks also share their quorum rounds. A wrong wall clock never makes a pause longer than its period.
+//! Waking an idle process costs more than most of these tasks do. Each sleep therefore ends on a
+//! multiple of its period on the wall clock, so tasks whose periods divide each other share a
+//! wake-up. Coordinators with synchronised clocks also share their quorum rounds. A wrong wall
+//! clock never makes a sleep longer than its period.
 
 use std::time::{Duration, SystemTime};
 
 use crate::context::NodeContext;
 
-/// Above this count of services, duties that read all of them run half as often.
+/// Above this number of services, tasks that scan all services run half as often.
 const MANY_SERVICES: usize = 200;
 
 /// Sleeps until the next multiple of `period`.
@@ -27,7 +28,8 @@ fn remainder_of_period(period: Duration, now: Duration) -> Duration {
 }
 
 impl NodeContext {
-    /// The pause of a duty that reads all services with the state locked.
+    /// Sleeps between two scans of all services, which lock the state. With many services, the
+    /// period is doubled.
     pub(crate) async fn pause_between_scans(&self, period: Duration) {
         let has_many = self.state.read().roles().len() > MANY_SERVICES;
         sleep_aligned(if has_many { 2 * period } else { period }).await;

@@ -1,9 +1,10 @@
-//! What a node's configuration says about the node itself, against what the cluster knows of it.
+//! Compares a coordinator's configured address, locality and label with its entry in the cluster
+//! membership.
 //!
-//! Other nodes dial a node, place it and name it by its row in the membership. `members add` or the
-//! list of the first nodes wrote that row. When the node is added, its configuration fills the
-//! fields that the row leaves empty. A setting that contradicts the row is refused: a setting
-//! without effect is worse than none.
+//! Other coordinators use only the membership entry, which `members add` or the list of initial
+//! members wrote. When a coordinator is added, its configuration fills the fields that the entry
+//! leaves empty. A setting that contradicts the entry is refused, because it would silently have no
+//! effect.
 
 use regent_core::id;
 use regent_raft::api::RaftMember;
@@ -14,21 +15,21 @@ use regent_rpc::pb::v1::Locality;
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
 
-/// A setting says one thing, the membership another.
+/// A setting in a coordinator's configuration that differs from its membership entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{field} is {configured:?} in the coordinator's configuration, but the cluster has recorded {recorded:?}"
 )]
 pub struct MemberConfigMismatch {
-    /// Which setting.
+    /// Name of the setting.
     pub field: &'static str,
-    /// What it says.
+    /// The value in the coordinator's configuration.
     pub configured: String,
-    /// What the cluster knows.
+    /// The value in the cluster membership.
     pub recorded: String,
 }
 
-/// What `config` says about its own node; empty where it says nothing.
+/// Builds the membership entry that `config` describes. Fields that it does not set are empty.
 pub fn member_from_config(config: &NodeConfig) -> RaftMember {
     RaftMember {
         address: config.advertise.grpc.clone(),
@@ -38,7 +39,7 @@ pub fn member_from_config(config: &NodeConfig) -> RaftMember {
     }
 }
 
-/// As it goes over the wire.
+/// Converts a membership entry to its protobuf message.
 pub fn member_to_proto(own: &RaftMember) -> Announced {
     Announced {
         address: own.address.clone(),
@@ -50,10 +51,10 @@ pub fn member_to_proto(own: &RaftMember) -> Announced {
     }
 }
 
-/// Reads it.
+/// Converts the protobuf message to a membership entry.
 ///
 /// # Errors
-/// Says what cannot be.
+/// The locality is invalid.
 pub fn member_from_proto(message: Announced) -> Result<RaftMember, String> {
     let Announced { address, http_address, region, zone, host, label } = message;
     let place = Some(Locality { region, zone, host });
@@ -61,10 +62,10 @@ pub fn member_from_proto(message: Announced) -> Result<RaftMember, String> {
     Ok(RaftMember { address, http_address, locality: place, label })
 }
 
-/// `known`, filled with what only `own` says.
+/// Returns `known` with its empty fields filled from `own`.
 ///
 /// # Errors
-/// The first thing in which the two contradict each other.
+/// The first field in which the two contradict each other.
 pub fn merge(known: &RaftMember, own: &RaftMember) -> Result<RaftMember, MemberConfigMismatch> {
     let one = |field, known: &String, own: &String| match (known.is_empty(), own.is_empty()) {
         (true, _) => Ok(own.clone()),
@@ -84,8 +85,8 @@ pub fn merge(known: &RaftMember, own: &RaftMember) -> Result<RaftMember, MemberC
     })
 }
 
-/// The first setting of `own` that the cluster does not follow. A field that is empty in `known`
-/// counts, too: it is not filled any more.
+/// Returns the first setting in `own` that differs from the membership entry `known`. A field that
+/// is empty in `known` counts too, because it is filled only when the coordinator is added.
 pub fn first_mismatch(
     recorded: &RaftMember,
     configured: &RaftMember,
@@ -117,8 +118,8 @@ pub fn first_mismatch(
 }
 
 impl NodeContext {
-    /// Why this node's configuration does not fit its row in the membership; `None`: it fits, or
-    /// the node is no member yet.
+    /// Describes how this coordinator's configuration differs from its membership entry. Returns
+    /// `None` if they match, or if it is not a member yet.
     pub fn membership_mismatch(&self) -> Option<String> {
         let status = self.leadership.status();
         let (_, known, _) = status.members.iter().find(|(id, _, _)| *id == self.node)?;

@@ -1,5 +1,5 @@
-//! The leader's duties for zones and regions: it carries out moves, keeps the survival goal of the voters,
-//! and hands over to a voter that is better placed.
+//! The Raft leader's background work for zones and regions. It carries out moves, protects the
+//! voters' survival goal, and transfers Raft leadership to a better placed voter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +17,14 @@ use regent_core::role::RoleChangePhase;
 use crate::aligned_sleep;
 use crate::context::NodeContext;
 
-/// Between two looks. No client waits for one.
+/// Interval between polls. No client waits for this work.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The primaries beside each voter are counted at each of so many looks.
+/// The primaries near each voter are recounted once in this many polls.
 const POLLS_PER_RECOUNT: u64 = 20;
 
 impl NodeContext {
-    /// The voters. Only the leader knows which of them are current.
+    /// Returns the voters with their localities. Only the Raft leader knows which of them are up to
+    /// date.
     pub(crate) fn placed_voters(&self) -> Vec<Voter> {
         let status = self.leadership.status();
         let voters = status.members.iter().filter(|(_, _, votes)| *votes);
@@ -36,7 +37,8 @@ impl NodeContext {
         voters.collect()
     }
 
-    /// Why the voters would miss `coordinators_survive` after this change.
+    /// Returns the reason why the voters would miss `coordinators_survive` after adding `comes` and
+    /// removing `goes`.
     fn survival_goal_violation(
         &self,
         comes: Option<NodeId>,
@@ -51,14 +53,15 @@ impl NodeContext {
         check_majority_survives(goal.into(), voters.map(|(_, member, _)| &member.locality)).err()
     }
 
-    /// Refuses a change that loses the goal. Voters that miss it already may change, or they could never
-    /// reach it.
+    /// Refuses a membership change that would break the survival goal. If the goal is already
+    /// missed, any change is allowed, because the voters could otherwise never reach it.
     pub(crate) fn check_survival_goal(
         &self,
         comes: Option<NodeId>,
         goes: Option<NodeId>,
     ) -> Result<(), String> {
-        // The change itself refuses a node that is no member, and says so.
+        // Skip the check for a non-member, because the membership change itself refuses it with a
+        // clearer error.
         let is_member = |node| self.consensus.fresh_status().members.iter().any(|it| it.0 == node);
         if comes.is_some_and(|node| !is_member(node)) {
             return Ok(());
@@ -74,7 +77,8 @@ impl NodeContext {
         }
     }
 
-    /// Runs the duty until the node stops.
+    /// Carries out moves and leader placement whenever this coordinator is the Raft leader, until
+    /// it stops.
     pub async fn lead_areas_forever(self: Arc<Self>) {
         let (mut moves, mut placement, mut missed) =
             (MoveDecider::default(), LeaderPlacement::default(), None);
@@ -106,7 +110,8 @@ impl NodeContext {
                 () = poll_loop => {}
                 () = self.leadership.wait_for_term_change(Some(term)) => {}
             }
-            // The time as a follower is no calm time.
+            // Reset the placement's timer, because time spent as a follower does not count as idle
+            // time.
             placement.decide(&[], &[], |_| false, self.clock.now());
         }
     }
@@ -119,8 +124,9 @@ impl NodeContext {
         join_all(decision.commands.iter().map(|command| self.propose_as_cluster(command))).await;
     }
 
-    /// None while a role change is open, also one that waits for an approval: a new leader would begin the
-    /// wait for a hold's end again.
+    /// Returns each voter's stake, which reflects the primaries near it. Empty during a cutover's
+    /// write stop, a drill or a role change, even one that waits for approval, because a new Raft
+    /// leader would restart the wait for failsafe mode to end.
     fn stakes(&self) -> BTreeMap<NodeId, ColocatedPrimaries> {
         let (voters, state) = (self.placed_voters(), self.state.read());
         let is_busy = state.roles().values().any(|role| role.fence.is_some())
@@ -129,7 +135,8 @@ impl NodeContext {
         if is_busy { BTreeMap::new() } else { ColocatedPrimaries::per_voter(&state, &voters) }
     }
 
-    /// The voter that a leader hands over to when it stops. `None`: the one with the longest log.
+    /// Returns the voter to which a stopping leader transfers leadership. `None` selects the voter
+    /// with the longest log.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let (voters, stakes) = (self.placed_voters(), self.stakes());
         let state = self.state.read();
@@ -155,14 +162,15 @@ impl NodeContext {
                     now,
                 )
             };
-            // Clients wait for these phases, and a change of the leader would make that longer.
+            // Clients are waiting during these phases, and a leader change would prolong that.
             let is_urgent = |phase| {
                 matches!(
                     phase,
                     RoleChangePhase::Drain | RoleChangePhase::Fence | RoleChangePhase::Promote
                 )
             };
-            // The operations are read only if a voter is better placed.
+            // Decide on a copy first, so that the operations are scanned only if a better placed
+            // voter exists.
             let mut tentative = *placement;
             let next = decide(&mut tentative, &voters);
             let is_idle = tentative.has_better_voter()
@@ -179,7 +187,7 @@ impl NodeContext {
             }
         };
         let Some((to, why)) = next else { return };
-        // Recorded first: this duty ends with the term.
+        // Write the audit record first, because this task is cancelled when the term ends.
         let (resource, outcome) = (format!("leader to node {to}"), "begun".to_owned());
         self.audit_action(&Principal::cluster(), Permission::MembersWrite, &resource, why, outcome)
             .await;

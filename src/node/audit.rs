@@ -1,5 +1,6 @@
-//! The audit chain as this node can tell it: the newest records from the replicated window, older
-//! ones from its history on disk, and what that lacks from the other nodes ([`sources`]).
+//! Exports the audit chain. The newest records come from the window in the replicated state, older
+//! ones from this coordinator's history on disk, and missing ones from the other coordinators
+//! ([`sources`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,24 +19,24 @@ use crate::history::{History, RecordRange, RecordSource};
 
 pub mod sources;
 
-/// Exports of the chain under way on one node. Each reads the disk a page at a time; a few keep it
-/// busy, and more would only take turns. It bounds what readers that do not read can hold, too: an
-/// export lasts for as long as its reader wants.
+/// Maximum number of concurrent audit exports on one coordinator. A few already keep the disk busy.
+/// The limit also bounds the resources held by stalled readers, because an export has no timeout.
 const MAX_EXPORTS: usize = 32;
-/// Records read from disk at a time: a blocking thread is taken for one page and given back, never
-/// held while a reader is slow. The same threads copy the state and save snapshots, and `apply`
-/// waits for those.
+/// Number of records read from disk at a time. A blocking thread is used for one page and never
+/// held for a slow reader, because the same threads copy the state and save snapshots, which
+/// `apply` waits for.
 const PAGE_RECORDS: usize = 1_000;
 
-/// Advice when to come back while all places are taken: exports last seconds, not milliseconds.
+/// Retry delay suggested to clients when all export slots are in use. Exports take seconds.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl NodeContext {
-    /// The records asked for, oldest first, as far as this node has them.
+    /// Streams the requested audit records, oldest first, as far as this coordinator can obtain
+    /// them.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED when as many exports as this node serves at once are under way. UNAVAILABLE when
-    /// it needs the history, and that is closed.
+    /// RESOURCE_EXHAUSTED if the limit of concurrent exports is reached. UNAVAILABLE if the export
+    /// needs the history on disk and that is closed.
     pub fn list_audit(
         self: &Arc<Self>,
         ask: ListAuditRequest,
@@ -54,7 +55,8 @@ impl NodeContext {
         self.audit_exports.begin(self.audit_history.clone(), source, window, first, limit)
     }
 
-    /// The end of the chain.
+    /// Returns the number and hash of the newest audit record, and the oldest record that is
+    /// available.
     ///
     /// # Errors
     /// None at present.
@@ -72,7 +74,7 @@ impl NodeContext {
     }
 }
 
-/// The exports under way on one node; clones share the places.
+/// Limits the concurrent audit exports of one coordinator. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct AuditExports {
     slots: Arc<Semaphore>,
@@ -85,9 +87,9 @@ impl Default for AuditExports {
 }
 
 impl AuditExports {
-    /// The records from `first` on, at most `limit`: older ones from `history`, which gets what it lacks
-    /// from `source`, the newest from `window`. Its place is free again when the stream has ended or is
-    /// dropped.
+    /// Starts an export of at most `limit` records from `first` on. Older records come from
+    /// `history`, which fetches missing ones from `source`, and the newest from `window`. The
+    /// export slot is released when the stream ends or is dropped.
     fn begin(
         &self,
         history: History,
@@ -105,7 +107,8 @@ impl AuditExports {
         })?;
         let window_start = window.first().map_or(u64::MAX, |record| record.number);
         if first < window_start {
-            // A client asks the next node only before the stream has begun.
+            // Fail now, because a client tries another coordinator only before the stream has
+            // begun.
             require_open_history(&history, window_start)?;
         }
         let export = AuditExport {
@@ -118,7 +121,8 @@ impl AuditExports {
             remaining: limit,
             _place: place,
         };
-        // Nothing runs ahead of the reader: a record is looked up when it is asked for.
+        // There is no read-ahead beyond the current page: records are looked up when the reader
+        // requests them.
         let records = stream::try_unfold(export, |mut export| async move {
             let record = export.next().await?;
             Ok(record.map(|record| (record_to_proto(&record), export)))
@@ -127,7 +131,8 @@ impl AuditExports {
     }
 }
 
-/// A closed history looks empty. An export must not take that for records that no node has.
+/// Fails if the history is closed. A closed history appears empty, which an export must not mistake
+/// for records that no coordinator has.
 fn require_open_history(history: &History, begin: u64) -> Result<(), Status> {
     history.problem().map_or(Ok(()), |problem| Err(unreadable(begin, &problem)))
 }
@@ -137,15 +142,16 @@ fn unreadable(begin: u64, why: &str) -> Status {
     status::unavailable(status::rule::STORAGE, text, RETRY_AFTER)
 }
 
-/// One export under way.
+/// The state of one running audit export.
 struct AuditExport {
     history: History,
     source: Arc<dyn RecordSource>,
-    /// Number of the first record of the window as it was; all before it are in the history.
+    /// Number of the first record in the window when the export began. Earlier records come from
+    /// the history.
     window_start: u64,
     window: std::vec::IntoIter<Arc<Record>>,
     page: std::vec::IntoIter<Arc<Record>>,
-    /// Number to go on from.
+    /// Number of the next record to export.
     next: u64,
     remaining: usize,
     _place: OwnedSemaphorePermit,
@@ -167,15 +173,18 @@ impl AuditExport {
             }
             let (page, missing) = self.next_history_page().await?;
             self.page = page.into_iter();
-            // The retention may have passed `next` during the read. The next round skips to its end.
+            // Retention may have deleted `next` during the read. The next iteration then skips the
+            // deleted records.
             if self.page.len() == 0 && self.next >= self.history.retention_start() {
-                // No node has these; their numbers tell the reader.
+                // No coordinator has these records. The reader can see the gap from the record
+                // numbers.
                 self.next = missing.map_or(self.window_start, |gap| gap.last + 1);
             }
         }
     }
 
-    /// The next page of the history; if it is empty, what is missing there.
+    /// Reads the next page from the history, fetching missing records from peers. If the page is
+    /// empty, also returns the gap.
     async fn next_history_page(&self) -> Result<(Vec<Arc<Record>>, Option<RecordRange>), Status> {
         loop {
             let (history, next, begin) = (self.history.clone(), self.next, self.window_start);
@@ -197,13 +206,15 @@ impl AuditExport {
                 ));
             }
             require_open_history(&self.history, begin)?;
-            // The queue of the history, or a fetch beside this one, may have brought them.
+            // The history's write queue, or a concurrent fetch, may have supplied the records
+            // meanwhile.
             let is_still_missing = |it: &RecordRange| (it.first..=it.last).contains(&next);
             if fetched == 0
                 && let Some(gap) =
                     self.history.inventory().missing.into_iter().find(is_still_missing)
             {
-                // The reader will ask whether they were deleted or lost.
+                // Find out whether the records were deleted or lost, because the reader will ask
+                // next.
                 self.history.learn_of_deletions(self.source.as_ref()).await;
                 return Ok((Vec::new(), Some(gap)));
             }

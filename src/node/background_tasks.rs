@@ -1,9 +1,9 @@
-//! The tasks that must run for as long as the node does: one that ends by itself stops the node.
+//! Supervises the background tasks that must run for the coordinator's whole lifetime.
 //!
-//! A node whose pump of watches, merger of renewals or round of reads has ended goes on looking well
-//! from outside and does a part of its work no more. So every such task is started here, and nowhere
-//! else: a panic in it, or its end, is the end of the node, with a message that names the task. The
-//! supervisor of the process starts the node again from its log, which is always safe.
+//! A coordinator that has lost one of them, such as watch delivery or renewal merging, would look
+//! healthy while skipping part of its work. So every such task is started here, and its panic or
+//! exit stops the coordinator with a message that names the task. The process supervisor then
+//! restarts the coordinator from its Raft log, which is always safe.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -16,7 +16,7 @@ use regent_tasks::{ErasedTask, erased};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-/// The lasting tasks of one node, and why it must not go on; clones share them.
+/// The long-running tasks of one coordinator, and its first fatal error. Clones share both.
 #[derive(Clone, Debug, Default)]
 pub struct BackgroundTasks {
     shared: Arc<BackgroundTasksState>,
@@ -37,12 +37,13 @@ impl Default for BackgroundTasksState {
 }
 
 impl BackgroundTasks {
-    /// Starts `work`, which goes on until the node stops.
+    /// Spawns a task that must run until the coordinator stops. If it returns or panics, the
+    /// coordinator stops.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         self.start(self.supervised(name, work));
     }
 
-    /// Starts `work`, which may come to its end; only a panic in it stops the node.
+    /// Spawns a task that is allowed to finish. Only a panic stops the coordinator.
     pub fn spawn_once(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let (duties, work) = (self.clone(), erased(work));
         self.start(async move {
@@ -52,8 +53,8 @@ impl BackgroundTasks {
         });
     }
 
-    /// `work`, with the same consequences as [`Duties::spawn`], for a caller that keeps the task's
-    /// handle. [`Duties::abort`] does not end it.
+    /// Wraps `work` with the supervision of [`BackgroundTasks::spawn`], for a caller that spawns it
+    /// and keeps the handle. [`BackgroundTasks::abort`] does not abort it.
     pub fn supervised(
         &self,
         name: &'static str,
@@ -72,7 +73,8 @@ impl BackgroundTasks {
         })
     }
 
-    /// The node must not go on; the first reason counts. While it stops anyway nothing is said.
+    /// Reports a fatal error, which stops the coordinator. Only the first error is kept, and errors
+    /// during shutdown are ignored.
     pub fn fail(&self, why: String) {
         if self.shared.stopping.load(Ordering::Acquire) {
             return;
@@ -87,17 +89,17 @@ impl BackgroundTasks {
         });
     }
 
-    /// Where the reason appears.
+    /// Returns a receiver for the first fatal error.
     pub fn watch_fatal_error(&self) -> watch::Receiver<Option<String>> {
         self.shared.fatal.subscribe()
     }
 
-    /// From here on tasks end because the node does.
+    /// Marks the coordinator as stopping, so that the end of a task is no longer a fatal error.
     pub fn mark_stopping(&self) {
         self.shared.stopping.store(true, Ordering::Release);
     }
 
-    /// Ends what was started here.
+    /// Aborts all tasks that were spawned here.
     pub fn abort(&self) {
         self.mark_stopping();
         for task in self.shared.tasks.lock().drain(..) {

@@ -1,14 +1,17 @@
-//! The file of `regent backup-state`: a snapshot, and the audit records that have left its window.
+//! The file format of `regent backup-state`: a snapshot, followed by the audit records that are
+//! older than the snapshot's audit window.
 //!
 //! ```text
 //! "RGNTSNAP" | 1000 u16 | feature level u32 | length u64 | snapshot
 //!            | (length u32 | record)* | 0 u32 | kept_from u64 | SHA-256
 //! ```
-//! Numbers are little endian, and the checksum covers all bytes before it. The header has the shape of a
-//! snapshot's, so that an older release names the file as too new. A backup without older records is a
-//! bare snapshot, which older releases read.
 //!
-//! Writer and reader hold one record at a time, and both verify the chain up to the snapshot's head.
+//! Numbers are little endian, and the checksum covers all preceding bytes. The header resembles a
+//! snapshot's, so that an older release reports the file as too new. A backup without older records
+//! is a bare snapshot, which older releases can read.
+//!
+//! The writer and the reader keep one record in memory at a time, and both verify the chain up to
+//! the snapshot's head.
 
 use std::io::{self, Read, Write};
 
@@ -18,24 +21,25 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::history::{decode_record, encode_record};
 
-/// The magic of snapshots, and a layout that no snapshot has.
+/// The snapshot magic, followed by a layout version (1000) that no snapshot uses.
 const BACKUP_MAGIC: &[u8; 10] = b"RGNTSNAP\xe8\x03";
-/// A record has the texts of one entry, and their codes.
+/// Size limit of an encoded audit record, which contains the texts of one log entry and their
+/// codes.
 const MAX_RECORD_BYTES: usize = 4 * MAX_ENTRY_BYTES;
 
-/// The part of the audit chain that a backup has.
+/// The part of the audit chain that a backup contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditCoverage {
-    /// A retention has deleted the records before this one; 1 if it has deleted none.
+    /// Retention has deleted the records before this number. 1 if it has deleted none.
     pub kept_from: u64,
-    /// The head of the chain.
+    /// Number of the newest record.
     pub last: u64,
-    /// First and last number of each gap between the two, oldest first.
+    /// The first and last number of each gap between `kept_from` and `last`, oldest first.
     pub missing: Vec<(u64, u64)>,
 }
 
 impl AuditCoverage {
-    /// The coverage of a bare snapshot.
+    /// Returns the coverage of a bare snapshot, which contains only its audit window.
     pub fn of_window(window: &AuditLog) -> Self {
         let before = window.anchor().number;
         let missing = Vec::from_iter((before > 0).then_some((1, before)));
@@ -54,24 +58,26 @@ pub enum BackupError {
     Chain(#[from] ChainError),
 }
 
-/// Why the older audit records of a backup are unusable. Its state is intact.
+/// The reason why a backup's older audit records are unusable. The backup's snapshot is still
+/// intact.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     /// The file ends early.
     #[error("the file is truncated")]
     Truncated,
-    /// The bytes of a record cannot be read.
+    /// The record after this number cannot be decoded.
     #[error("the record after record {0} is malformed")]
     Malformed(u64),
     /// A record does not verify, or the records do not lead to the state's head.
     #[error(transparent)]
     Fault(#[from] AuditFault),
-    /// The bytes are not those that were written.
+    /// The file's checksum does not match its content.
     #[error("the file's checksum does not match")]
     Checksum,
 }
 
-/// Follows `walk` through the window of the state, which links the older records to the head.
+/// Continues verifying the chain through the snapshot's audit window, which links the older records
+/// to the head, and returns the coverage.
 fn finish_verification(
     mut walk: AuditChainVerifier,
     window: &AuditLog,
@@ -82,7 +88,7 @@ fn finish_verification(
     Ok(AuditCoverage { kept_from, last: window.head().number, missing: walk.gaps().to_vec() })
 }
 
-/// Writes a backup with older records.
+/// Writes a backup that includes audit records older than the snapshot's window.
 pub struct StateBackupWriter<'s, W> {
     to: W,
     checksum: Context,
@@ -91,10 +97,11 @@ pub struct StateBackupWriter<'s, W> {
 }
 
 impl<'s, W: Write> StateBackupWriter<'s, W> {
-    /// Writes the header and `snapshot`, whose state has this feature `level` and this `window`.
+    /// Writes the header and `snapshot`. `level` and `window` are the feature level and the audit
+    /// window of the snapshot's state.
     ///
     /// # Errors
-    /// The error of `to`.
+    /// Writing to `to` failed.
     pub fn new(to: W, level: u32, snapshot: &[u8], window: &'s AuditLog) -> io::Result<Self> {
         let (checksum, walk) = (Context::new(&SHA256), AuditChainVerifier::new(Some(1)));
         let mut writer = Self { to, checksum, window, walk };
@@ -103,20 +110,21 @@ impl<'s, W: Write> StateBackupWriter<'s, W> {
         Ok(writer)
     }
 
-    /// The numbers that the backup can still take. The range is empty once the window is reached.
+    /// Returns the record numbers that can still be added. The range is empty once the window is
+    /// reached.
     pub fn remaining_range(&self) -> std::ops::RangeInclusive<u64> {
         self.walk.end().number + 1..=self.window.anchor().number
     }
 
-    /// Whether a record before the window is absent so far.
+    /// True if any record before the window is still missing from the backup.
     pub fn lacks_records(&self) -> bool {
         !self.remaining_range().is_empty() || !self.walk.gaps().is_empty()
     }
 
-    /// Takes the next record, and ignores those of the window.
+    /// Appends the next audit record. Records that are in the window are ignored.
     ///
     /// # Errors
-    /// [`BackupError`]; the file is unusable then.
+    /// [`BackupError`]. The file is then unusable.
     pub fn add(&mut self, record: &AuditRecord) -> Result<(), BackupError> {
         if record.number > self.window.anchor().number {
             return Ok(());
@@ -129,10 +137,11 @@ impl<'s, W: Write> StateBackupWriter<'s, W> {
         Ok(self.write(&[&(bytes.len() as u32).to_le_bytes(), &bytes])?)
     }
 
-    /// Ends the file. The nodes' retention has deleted the records before `kept_from`.
+    /// Writes the trailer and flushes the file. `kept_from` is the first record that the
+    /// coordinators' retention has not deleted.
     ///
     /// # Errors
-    /// [`BackupError`]; the file is unusable then.
+    /// [`BackupError`]. The file is then unusable.
     pub fn finish(mut self, kept_from: u64) -> Result<AuditCoverage, BackupError> {
         let coverage = finish_verification(std::mem::take(&mut self.walk), self.window, kept_from)?;
         self.write(&[&0_u32.to_le_bytes(), &coverage.kept_from.to_le_bytes()])?;
@@ -149,7 +158,7 @@ impl<'s, W: Write> StateBackupWriter<'s, W> {
     }
 }
 
-/// Reads a backup of any release.
+/// Reads a backup written by any release.
 pub struct StateBackupReader<R> {
     from: R,
     checksum: Context,
@@ -157,10 +166,11 @@ pub struct StateBackupReader<R> {
 }
 
 impl<R: Read> StateBackupReader<R> {
-    /// Reads the snapshot, which has a checksum of its own. The reader then stands before the older records.
+    /// Reads the snapshot, which has its own checksum. Returns it with a reader that is positioned
+    /// at the older audit records.
     ///
     /// # Errors
-    /// The error of `from`.
+    /// Reading from `from` failed.
     pub fn open(from: R) -> io::Result<(Vec<u8>, Self)> {
         let mut reader = Self { from, checksum: Context::new(&SHA256), is_bare_snapshot: false };
         let header = reader.read_up_to(BACKUP_MAGIC.len() as u64 + 4 + 8)?;
@@ -177,8 +187,8 @@ impl<R: Read> StateBackupReader<R> {
         Ok((snapshot, reader))
     }
 
-    /// Hands each older record to `each`, and reads the file to its end. The records are trustworthy only
-    /// once this has returned.
+    /// Passes each older audit record to `each`, and reads to the end of the file. The records can
+    /// be trusted only after this has returned successfully.
     ///
     /// # Errors
     /// [`BackupError`], or the first error of `each`.
@@ -237,7 +247,8 @@ impl<R: Read> StateBackupReader<R> {
         Ok(self.read_up_to(N as u64)?.try_into().map_err(|_| ChainError::Truncated)?)
     }
 
-    /// Allocates for the bytes that come, and not for `count`, which the file may have wrong.
+    /// Reads up to `count` bytes. Memory grows only with the bytes actually read, because a corrupt
+    /// file may give a huge `count`.
     fn read_up_to(&mut self, count: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.from.by_ref().take(count).read_to_end(&mut bytes)?;

@@ -1,4 +1,5 @@
-//! The lease clocks of this node (C2, C3), fed from what is applied and from read index rounds.
+//! This coordinator's lease clocks, which implement the late coordinator expiry (C2) and bounded
+//! staleness (C3) rules. They are updated from applied log entries and from read index rounds.
 
 use std::sync::Arc;
 
@@ -12,25 +13,25 @@ use regent_core::time::ClockReading;
 use regent_rpc::clock::Clock;
 use tokio::sync::watch;
 
-/// One [`NodeClock`] behind a lock, with the clock it is read against.
+/// A [`NodeClock`] behind a lock, together with its time source.
 pub struct LeaseClocks {
     clock: Arc<dyn Clock>,
     inner: Mutex<NodeClock>,
-    /// The shortest ttl of all sessions.
+    /// The shortest TTL of all sessions. `None` if there are no sessions.
     least_ttl_ms: watch::Sender<Option<u64>>,
 }
 
 impl LeaseClocks {
-    /// No sessions yet.
+    /// Creates lease clocks that track no sessions yet.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let least_ttl_ms = watch::Sender::new(None);
         Self { clock, inner: Mutex::new(NodeClock::new(ClockMargins::PRODUCTION)), least_ttl_ms }
     }
 
-    /// An entry was applied; `state` is the state after it.
+    /// Updates the clocks after a log entry was applied. `state` is the state after that entry.
     pub fn on_applied(&self, state: &ReplicatedState, index: Revision, effects: &[ClockEffect]) {
-        // Read before the lock is waited for would be earlier, and C2 must not count from earlier
-        // than the apply itself; so after it.
+        // Read the time after taking the lock. Under the late coordinator expiry rule (C2), a lease
+        // must not be counted from before its renewal was applied.
         let mut inner = self.inner.lock();
         let now = self.clock.now();
         let sessions = state.sessions();
@@ -38,7 +39,8 @@ impl LeaseClocks {
         self.publish_least_ttl(&inner);
     }
 
-    /// The state was replaced: everything counts from now, nothing is believed.
+    /// Resets the clocks after the state was replaced. Every lease is counted from now, and no
+    /// session is believed to be live.
     pub fn on_state_replaced(&self, state: &ReplicatedState) {
         let mut inner = self.inner.lock();
         let sessions = state.sessions().iter().map(|(id, session)| (*id, session.ttl_ms));
@@ -51,41 +53,45 @@ impl LeaseClocks {
         self.least_ttl_ms.send_if_modified(|before| std::mem::replace(before, now) != now);
     }
 
-    /// Follows the shortest ttl of all sessions. A restart of the clocks counts as a change.
+    /// Returns a receiver that follows the shortest TTL of all sessions. A restart of the clocks
+    /// also counts as a change.
     pub(crate) fn least_ttl_ms(&self) -> watch::Receiver<Option<u64>> {
         self.least_ttl_ms.subscribe()
     }
 
-    /// Returns while there are sessions: what only matters to them sleeps until then.
+    /// Waits until at least one session exists.
     pub async fn wait_for_sessions(&self) {
         let waited = self.least_ttl_ms().wait_for(Option::is_some).await.is_ok();
         debug_assert!(waited, "the sender lives as long as `self`");
     }
 
-    /// A read index round sent at `sent` was answered.
+    /// Records the answer to the read index round that was sent at `sent`.
     pub fn read_index_answered(&self, sent: ClockReading, answer: Revision) {
         self.inner.lock().record_read_index(sent, answer);
     }
 
-    /// How long from now the next round is due; `None` while there are no sessions.
+    /// Returns the time until the next read index round is due. `None` while there are no sessions.
     pub fn next_round_in(&self) -> Option<std::time::Duration> {
         let due = self.inner.lock().next_read_index_due()?;
         Some(std::time::Duration::from_micros(due.since(self.clock.now()).0))
     }
 
-    /// Whether this node may name `session` as a holder now (C3).
+    /// True if this coordinator may advertise `session` as a lease holder now, under the bounded
+    /// staleness rule (C3).
     pub fn believed_live(&self, session: SessionId) -> bool {
         self.inner.lock().is_known_live(session, self.clock.now())
     }
 
-    /// This node's clock was wrong: what was counted is void (C9).
+    /// Discards all measured time, because the clock skew rule (C9) found this coordinator's clock
+    /// untrustworthy.
     pub fn restart(&self) {
         self.inner.lock().restart_timers(self.clock.now());
         self.least_ttl_ms.send_modify(|_| {});
     }
 
-    /// Whether the agent with this session is there. Only a primary's session must be believed (C3), because
-    /// a resting standby renews less often than its ttl (Q6).
+    /// True if the agent with this session counts as present. A primary's session must be believed
+    /// live under bounded staleness (C3). An idle standby's need not be, because under standby
+    /// session keepalive (Q6) it renews less often than its TTL.
     pub fn has_agent(&self, role: &ServiceRole, session: SessionId) -> bool {
         let holder = role.holder.as_ref().and_then(|it| role.instances.get(it));
         let leads = holder.is_some_and(|it| it.session == session)
@@ -95,14 +101,14 @@ impl LeaseClocks {
         })
     }
 
-    /// Runs `f` on the clock itself, with the present reading.
+    /// Calls `f` with the locked lease clock and the current time.
     pub fn with<T>(&self, f: impl FnOnce(&mut NodeClock, ClockReading) -> T) -> T {
         let mut inner = self.inner.lock();
         let now = self.clock.now();
         f(&mut inner, now)
     }
 
-    /// Sessions known.
+    /// Returns the number of tracked sessions.
     pub fn session_count(&self) -> usize {
         self.inner.lock().session_count()
     }
@@ -118,18 +124,19 @@ impl crate::watch::LeaseLiveness for WatchLiveness {
     }
 
     fn age_ms(&self) -> u64 {
-        // Watches are told what the rounds prove; before the first one nothing is.
+        // Report only the age that read index rounds prove. Before the first round, the age is
+        // unbounded.
         self.age.get().and_then(|age| age()).unwrap_or(u64::MAX)
     }
 }
 
-/// How old the state is, as far as this node can prove.
+/// Returns the provable maximum age of the local state in milliseconds, or `None` if none is
+/// proven.
 pub type StateAgeFn = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
-/// What watches must know of the clocks.
+/// Tells watches which sessions are live, and how old the local state is.
 pub struct WatchLiveness {
-    /// The lease clocks.
     pub clocks: Arc<LeaseClocks>,
-    /// Set once the read barrier runs.
+    /// Returns the age of the local state. It is set once the read barrier has started.
     pub age: std::sync::OnceLock<StateAgeFn>,
 }

@@ -1,10 +1,11 @@
-//! Clocks and state hashes, compared with every other node once a second. Only voters count. Each
-//! of them also says whether it can write ([`Disks`]).
+//! Compares this coordinator's clock and state hash with those of every other coordinator once a
+//! second. Only voters count, and each also reports whether it can write to its disk
+//! ([`VoterDisks`]).
 //!
-//! Two things can go wrong without any error message: a clock that runs differently (C9), and a
-//! state that came out differently (S9). A node whose clock a majority contradicts proposes no
-//! expiry. A node whose state hash a majority contradicts stops: all its later answers and votes
-//! would be wrong, and nothing would show it.
+//! This detects two silent faults. Under the clock skew rule (C9), a coordinator whose clock rate
+//! disagrees with the majority proposes no lease expiry. A coordinator whose state hash disagrees
+//! with the majority has violated the deterministic state machine rule (S9) and stops, because its
+//! later answers and votes would be wrong.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,39 +30,42 @@ use crate::peers::ConnectionClass;
 
 /// Time between two comparisons.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// A slower answer says little about a clock.
+/// Timeout of a comparison call. A slower answer says little about the peer's clock.
 const CALL_TIMEOUT: Duration = Duration::from_millis(800);
-/// A node that needs longer is missed. Agents that renew rarely then test their own node (Q6).
+/// A peer that takes longer to answer counts as missed. Agents that renew rarely under standby
+/// session keepalive (Q6) are then told to test their own coordinator.
 const MISSED_AFTER: Duration = Duration::from_millis(300);
-/// Hashes of this many entries are remembered: more than a second's worth at full speed.
+/// Number of recent entries whose state hashes are kept. This is more than a second's worth at full
+/// speed.
 const MAX_HASHES: usize = 32_768;
 
-/// The rolling hash after one entry.
+/// The rolling hash of the replicated state after one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateHash {
-    /// After this entry.
+    /// The last entry that the hash includes.
     pub revision: Revision,
-    /// The hash.
     pub hash: [u8; 16],
 }
 
-/// What was compared, and what came out.
+/// The recent state hashes, and the results of comparing clocks, hashes and feature levels with the
+/// peers.
 #[derive(Default)]
 pub struct PeerComparison {
     hashes: Mutex<VecDeque<StateHash>>,
-    /// The newest hash at the time of the last round: by now the others have applied it, too.
+    /// The hash to compare next. It was the newest at the previous round, so the peers have applied
+    /// that entry by now.
     next_to_compare: Mutex<Option<StateHash>>,
     skew: Mutex<SkewDetector>,
     levels: Mutex<BTreeMap<NodeId, u32>>,
-    /// The nodes whose last answer was late, or did not come.
+    /// The peers whose last answer was late or missing.
     missed: Mutex<BTreeSet<NodeId>>,
     is_odd_round: AtomicBool,
-    /// Which voters cannot write.
+    /// Tracks which voters cannot write to their disks.
     pub disks: Arc<VoterDisks>,
 }
 
 impl PeerComparison {
-    /// An entry was applied.
+    /// Records the state hash after an entry was applied.
     pub fn on_applied(&self, state: &ReplicatedState) {
         let mut hashes = self.hashes.lock();
         if hashes.len() == MAX_HASHES {
@@ -70,7 +74,8 @@ impl PeerComparison {
         hashes.push_back(StateHash { revision: state.revision(), hash: state.rolling_hash() });
     }
 
-    /// The state was replaced; hashes of before may belong to another history.
+    /// Discards the recorded hashes after the state was replaced, because they may belong to
+    /// another history.
     pub fn on_state_replaced(&self, state: &ReplicatedState) {
         self.hashes.lock().clear();
         *self.next_to_compare.lock() = None;
@@ -84,7 +89,8 @@ impl PeerComparison {
         Some(hashes[at].hash)
     }
 
-    /// What C9 says of this node's clock.
+    /// Returns whether this coordinator's clock rate agrees with its peers, under the clock skew
+    /// rule (C9).
     pub fn skew(&self) -> SkewVerdict {
         self.skew.lock().verdict()
     }
@@ -94,27 +100,27 @@ impl PeerComparison {
         self.skew.lock().max_drift_ppm()
     }
 
-    /// The feature level that every one of `members` has reported, this binary's own included;
-    /// `None` while one is missing.
+    /// Returns the highest feature level that all `members` and this binary support. `None` while a
+    /// member has not reported its level.
     pub fn common_level(&self, members: impl IntoIterator<Item = NodeId>) -> Option<u32> {
         let levels = self.levels.lock();
         members.into_iter().try_fold(FEATURE_LEVEL, |least, id| Some(least.min(*levels.get(&id)?)))
     }
 }
 
-/// What a round found.
+/// The result of comparing state hashes with the other voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HashComparison {
-    /// Nothing wrong.
+    /// No hash differs.
     Agree,
-    /// A majority has the same state, and this node has another one: it must stop.
+    /// A majority agrees on a different hash, so this coordinator must stop.
     Minority(String),
-    /// The hashes differ, but no majority contradicts this node: another node is wrong, or no
-    /// majority shows which one is right.
+    /// The hashes differ, but no majority contradicts this coordinator. Either a peer is wrong, or
+    /// no majority shows which state is right.
     Differ(String),
 }
 
-/// Judges the hashes of all voters at one revision. `mine` counts as one of `voters`.
+/// Compares the voters' state hashes at one revision. The count `voters` includes this coordinator.
 pub fn compare_hashes(
     mine: StateHash,
     others: &[(NodeId, [u8; 16])],
@@ -144,7 +150,8 @@ pub fn compare_hashes(
 }
 
 impl NodeContext {
-    /// One round with every other node. Learners only tell their feature level.
+    /// Runs one comparison round with every other coordinator. Learners contribute only their
+    /// feature level.
     pub async fn compare_round(&self) -> HashComparison {
         let status = self.leadership.status();
         let others: Vec<_> = status
@@ -157,7 +164,8 @@ impl NodeContext {
         self.comparison.skew.lock().set_peers(voters());
         self.comparison.levels.lock().retain(|id, _| others.iter().any(|(o, _, _)| o == id));
         let mine = *self.comparison.next_to_compare.lock();
-        // Two followers use neither lane otherwise, and an election must not wait for a handshake.
+        // Alternate between the two connections to keep both open. Two followers use neither
+        // otherwise, and an election must not wait for a handshake.
         let is_odd = self.comparison.is_odd_round.fetch_not(Ordering::Relaxed);
         let asked = others.iter().map(|(id, address, _)| {
             let is_unused = !status.is_leader && status.leader.is_some_and(|it| it != *id);
@@ -185,7 +193,8 @@ impl NodeContext {
         compare_hashes(mine, &hashes, voters().count() + 1)
     }
 
-    /// One exchange with one node; what it said, if it was heard.
+    /// Exchanges clock readings and hashes with one peer. Returns `None` if the peer did not
+    /// answer.
     async fn compare_with(
         &self,
         node: NodeId,
@@ -225,10 +234,10 @@ impl NodeContext {
         Some(answer)
     }
 
-    /// This node's answer to another node's comparison.
+    /// Builds this coordinator's response to a peer's comparison request.
     ///
     /// # Errors
-    /// Never for a readable request.
+    /// None at present.
     pub fn compare_answer(&self, request: &CompareRequest) -> Result<CompareResponse, Status> {
         let now = self.clock.now();
         let hash = match request.hash_revision {
@@ -245,7 +254,8 @@ impl NodeContext {
         })
     }
 
-    /// Compares until the node is stopping; returns the reason if this node must stop.
+    /// Runs comparison rounds forever. Returns only if a majority has a different state hash, with
+    /// the reason why this coordinator must stop.
     pub async fn compare_forever(self: Arc<Self>) -> String {
         let mut skewed = false;
         loop {
@@ -277,7 +287,8 @@ impl NodeContext {
                         "this coordinator's clock rate agrees with the other coordinators again"
                     ),
                 }
-                // What was counted with a clock that cannot be trusted is void either way (C9).
+                // Restart the lease clocks on either change, because the clock skew rule (C9) voids
+                // any time measured with an untrusted clock.
                 self.clocks.restart();
             }
             next.await;

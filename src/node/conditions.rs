@@ -1,4 +1,5 @@
-//! What agents report for the status of a node that leads: conditions, and the windows of restores.
+//! Collects agents' reports for the Raft leader's status: the instances' conditions, and the time
+//! ranges to which services can be restored.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use regent_rpc::pb::v1;
 
 use crate::context::NodeContext;
 
-/// More lines than a person reads at once; the metrics have their number.
+/// Maximum number of conditions to list, to keep the status readable. The metrics have the full
+/// count.
 const MAX_LINES: usize = 20;
 
 impl NodeContext {
@@ -31,8 +33,8 @@ impl NodeContext {
         all.collect()
     }
 
-    /// Every condition that agents report, by service and instance. Facts are the leader's alone: another
-    /// node has none.
+    /// Describes the conditions that agents report, by service and instance. Empty on a follower,
+    /// because only the Raft leader has the agents' observations.
     pub fn conditions(&self) -> Vec<String> {
         regent_rpc::convert::reason::render_reasons(&self.condition_reasons())
     }
@@ -41,7 +43,7 @@ impl NodeContext {
         if !self.leadership.is_leader() {
             return Vec::new();
         }
-        // The state is locked before the facts, as everywhere.
+        // Lock order: always lock the state before the observations.
         let state = self.state.read();
         let (facts, now) = (self.observations.facts(), self.clock.now());
         let mut lines = Vec::new();
@@ -63,7 +65,7 @@ impl NodeContext {
                 }));
             }
         }
-        // Those of primaries first: clients wait for them.
+        // List the conditions of primaries first, because they affect clients.
         lines.sort_by_key(|(later, _)| *later);
         let more = lines.len().saturating_sub(MAX_LINES);
         let mut lines: Vec<_> = lines.into_iter().take(MAX_LINES).map(|(_, line)| line).collect();

@@ -1,4 +1,4 @@
-//! What all handlers and duties of one node share. It holds handles, no decisions.
+//! The handles that all request handlers and background tasks of a coordinator share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,92 +36,93 @@ use crate::rpc::guard::InflightRequests;
 use crate::sessions::{RenewalCollector, RenewalMerger};
 use crate::watch::WatchHub;
 
-/// One node's parts.
+/// The shared components of one coordinator process.
 pub struct NodeContext {
-    /// As it was started.
+    /// The configuration with which the coordinator was started.
     pub config: NodeConfig,
-    /// What of this process's files the ports may take.
+    /// How many file descriptors the listening ports may use for connections.
     pub connection_budget: ConnectionBudget,
-    /// This node.
+    /// This coordinator's id.
     pub node: NodeId,
-    /// This start's number.
+    /// The boot counter of this process start.
     pub boot: u64,
     /// When the process started.
     pub started: Instant,
-    /// The only source of time.
+    /// The coordinator's time source.
     pub clock: Arc<dyn Clock>,
-    /// Raft.
+    /// Handle to this coordinator's Raft instance.
     pub consensus: Consensus,
     /// The replicated state.
     pub state: Arc<RwLock<ReplicatedState>>,
-    /// Where the leader is.
+    /// Tracks which coordinator is the Raft leader.
     pub leadership: Leadership,
-    /// Writes.
+    /// Proposes entries to the Raft log.
     pub proposer: Proposer,
-    /// Reads.
+    /// The barrier for linearizable reads.
     pub reads: ReadBarrier,
-    /// Lease clocks.
+    /// The lease clocks of all sessions.
     pub clocks: Arc<LeaseClocks>,
-    /// Channels to other nodes.
+    /// Connections to the other coordinators.
     pub peers: Arc<PeerConnections>,
-    /// Which nodes may vote.
+    /// Decides which coordinators may vote.
     pub admission: Arc<Admission>,
-    /// Certificates.
+    /// The TLS certificates and CA bundle.
     pub tls: Arc<Tls>,
-    /// Refused attempts.
+    /// Collects refused requests for the audit log.
     pub refusals: Arc<RefusalBuffer>,
-    /// Requests under way.
+    /// Tracks the requests in progress.
     pub inflight: Arc<InflightRequests>,
-    /// Clocks and hashes compared with the other nodes.
+    /// The results of comparing clocks and state hashes with the other coordinators.
     pub comparison: Arc<PeerComparison>,
-    /// Members being added (on the leader).
+    /// On the Raft leader, the coordinators that are waiting to be added.
     pub additions: Arc<PendingAdditions>,
-    /// Keep-alive streams of clients.
+    /// Serves the keep-alive streams through which clients renew their sessions.
     pub renewer: RenewalCollector,
-    /// Merges the renewals of all nodes, while this one leads.
+    /// On the Raft leader, merges the session renewals from all coordinators.
     pub renewal_merger: RenewalMerger,
-    /// Watches.
+    /// Delivers changes to watchers.
     pub watch_hub: WatchHub,
-    /// Rows of services, for agents' streams and watches of operations.
+    /// Delivers changes of each service's rows to agent streams and operation watches.
     pub service_rows: Arc<ServiceRows>,
-    /// What agents of this node see, on its way to the leader.
+    /// Forwards the observations of this coordinator's agents to the Raft leader.
     pub observation_relay: Arc<Relay>,
-    /// The agents that wait to attach.
+    /// The agents that are waiting to connect.
     pub arrivals: crate::agents::arrivals::AgentAdmissionQueue,
-    /// The agents of this node that check settings.
+    /// The settings checks that this coordinator's agents perform.
     pub settings_checks: Arc<SettingsChecks>,
-    /// What all agents see, while this node leads.
+    /// On the Raft leader, the observations of all agents.
     pub observations: Arc<ObservationStore>,
-    /// Routes of services.
+    /// Publishes the routes of each service.
     pub routes: Arc<RouteHub>,
-    /// The routers that follow them on this node.
+    /// The routers that receive routes from this coordinator.
     pub routers: Arc<RouterRegistry>,
-    /// What the decider of roles said last, while this node leads.
+    /// On the Raft leader, the latest explanations of its role decisions.
     pub role_reports: DecisionReports,
-    /// The memory behind health summaries. Lock it after the state and the facts.
+    /// The state from which health summaries are computed. Lock it after the replicated state and
+    /// the observations.
     pub summaries: parking_lot::Mutex<regent_core::decide::summary::HealthSummarizer>,
-    /// The memory of `regent doctor`.
+    /// The state that `regent doctor` keeps between runs.
     pub doctor: crate::rpc::doctor::DoctorState,
-    /// Why the last attempt to notify each receiver has failed.
+    /// For each notification receiver, the reason why the last delivery failed.
     pub delivery_problems: Mutex<std::collections::BTreeMap<String, String>>,
-    /// Audit records beyond the replicated window.
+    /// The audit records on disk, including those older than the window in the replicated state.
     pub audit_history: History,
-    /// Exports of them under way.
+    /// Limits the concurrent audit exports.
     pub audit_exports: AuditExports,
-    /// The leader's memory of unconfirmed grants.
+    /// The Raft leader's state for expiring grants that were never confirmed.
     pub expiry: Arc<Mutex<ExpiryDecider>>,
-    /// Figures.
     pub metrics: Arc<Metrics>,
     /// Liveness and readiness.
     pub health: CoordinatorHealth,
-    /// The tasks that run for as long as the node does.
+    /// The background tasks that run for the lifetime of the coordinator.
     pub background_tasks: BackgroundTasks,
-    /// Set once the node is stopping: nothing new is begun.
+    /// Set once the coordinator is stopping, after which no new work is started.
     pub stopping: AtomicBool,
 }
 
 impl NodeContext {
-    /// The stamp of an answer read from `state`.
+    /// Returns the stamp (incarnation, revision, coordinator and age) for a response that was read
+    /// from `state`.
     pub fn stamp(&self, state: &ReplicatedState, age_ms: u64) -> v1::Stamp {
         stamp_to_proto(state.incarnation(), state.revision(), self.node, age_ms)
     }
@@ -129,17 +130,18 @@ impl NodeContext {
     /// The stamp of a write that took effect at `revision`.
     pub fn stamp_at(&self, revision: Option<Revision>) -> v1::Stamp {
         let state = self.state.read();
-        // A follower that forwarded may not have applied the entry itself yet.
+        // Prefer the given revision, because a follower that forwarded the write may not have
+        // applied it yet.
         let revision = revision.unwrap_or_else(|| state.revision());
         stamp_to_proto(state.incarnation(), revision, self.node, 0)
     }
 
-    /// The stamp of a write at `revision`, once this node has applied it. It is for callers that
-    /// rely on the stamp's incarnation: a client that opened a session judges by it what the
-    /// session holds. A node that only forwarded the entry may still be in the incarnation before.
+    /// Waits until `revision` is applied here, and returns its stamp. Use this if the caller relies
+    /// on the stamp's incarnation, as a client that opens a session does. A coordinator that only
+    /// forwarded the entry may still be in the previous incarnation.
     ///
     /// # Errors
-    /// DEADLINE_EXCEEDED when it is not applied here in time.
+    /// DEADLINE_EXCEEDED if the entry is not applied here in time.
     pub async fn stamp_applied(
         &self,
         revision: Revision,
@@ -149,7 +151,6 @@ impl NodeContext {
         Ok(self.stamp_at(Some(revision)))
     }
 
-    /// Whether the node is stopping.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }

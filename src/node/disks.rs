@@ -1,9 +1,10 @@
-//! The voters that cannot write, as they said in the last comparison (once a second).
+//! Tracks which voters cannot write to their disks, as reported in the comparison round once a
+//! second.
 //!
-//! While a majority cannot write, nothing can be committed. A proposal would wait until its
-//! caller's deadline, and end as "outcome unknown". A leader that knows this refuses before it
-//! proposes. Then certainly nothing was done, and the refusal names the disks to look at. Renewals
-//! are not refused: they lose nothing by waiting, and must go on the moment there is space.
+//! While a majority cannot write, a proposal would wait until its deadline and end as "outcome
+//! unknown". The leader instead refuses it up front, so the caller knows that nothing was done and
+//! which disks to check. Lease renewals are not refused, because they lose nothing by waiting and
+//! must proceed as soon as there is space.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,17 +15,17 @@ use tonic::Status;
 
 use crate::error_status;
 
-/// What is known of the disks of all voters.
+/// Whether enough voters can write to their disks for an entry to commit.
 #[derive(Debug, Default)]
 pub struct VoterDisks {
-    /// Asked for each proposal.
+    /// True if proposals must be refused. It is atomic because every proposal reads it.
     is_quorum_unwritable: AtomicBool,
     why: Mutex<String>,
 }
 
 impl VoterDisks {
-    /// A round is over: these of so many voters cannot write. A voter that did not answer may be
-    /// able to write.
+    /// Records the storage problems found in a comparison round among `voters` voters. A voter that
+    /// did not answer is assumed to be able to write.
     pub fn record_problems(&self, voters: usize, problems: &BTreeMap<NodeId, String>) {
         let able = voters.saturating_sub(problems.len());
         let refuses = !problems.is_empty() && able <= voters / 2;
@@ -47,10 +48,11 @@ impl VoterDisks {
         }
     }
 
-    /// Whether anything can be committed, as far as this node knows.
+    /// Checks that a majority of the voters can write, as far as this coordinator knows.
     ///
     /// # Errors
-    /// UNAVAILABLE (`storage`): nothing was done, and nothing can be before there is space.
+    /// UNAVAILABLE (`storage_unavailable`). Nothing was done, and nothing can be committed until
+    /// the disks accept writes.
     pub fn check_writable(&self) -> Result<(), Status> {
         if !self.is_quorum_unwritable.load(Ordering::Relaxed) {
             return Ok(());

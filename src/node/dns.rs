@@ -1,9 +1,8 @@
-//! DNS from this node, for every client that can reach the port. It says what the routes say at
-//! that moment.
+//! Serves the current routes over DNS, to every client that can reach the port.
 //!
-//! A node that knows nothing yet, or stops, answers SERVFAIL, so that the client asks another node.
-//! The client would believe "no such name" or "no address", and keep it for as long as the TTL
-//! says.
+//! A coordinator that is starting or stopping answers SERVFAIL, so that the client asks another
+//! coordinator. A client would believe "no such name" or "no address", and cache that answer for
+//! its TTL.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -25,11 +24,11 @@ use crate::http::metrics::LabelEnum;
 use crate::routes::{INITIAL_LIVENESS_WAIT, NewestTable};
 use crate::run::RunError;
 
-/// Files that the responder may have open: its connections, and its ports.
+/// Number of file descriptors that the DNS server may use for its connections and ports.
 pub const MAX_OPEN_FILES: usize = 130;
-/// How often a node that is not ready yet is looked at.
+/// Poll interval while waiting for the coordinator to become ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Shortest time between two updates of the names, while services are being declared.
+/// Minimum interval between updates of the name table while services are being declared.
 const NAME_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 
 impl LabelEnum for QueryOutcome {
@@ -49,22 +48,22 @@ impl LabelEnum for QueryOutcome {
     }
 }
 
-/// The sockets that a node was told to open, and what it answers there.
+/// The bound DNS sockets, and the zone that is served on them.
 pub struct DnsListener {
     ports: DnsSockets,
     zone: Zone,
-    /// Where they are.
+    /// The local address of the sockets.
     pub address: SocketAddr,
 }
 
-/// Opens what `config` asks for.
+/// Binds the DNS sockets. Returns `None` if DNS is not configured.
 ///
 /// # Errors
 /// [`RunError::Listen`].
 pub async fn open(config: &NodeConfig) -> Result<Option<DnsListener>, RunError> {
     let Some(dns) = &config.dns else { return Ok(None) };
     let failed = |source| RunError::Listen { address: format!("{} (DNS)", dns.listen), source };
-    // Both were checked with all of the configuration.
+    // The listen address and the zone were already validated with the rest of the configuration.
     let wrong = || failed(std::io::ErrorKind::InvalidInput.into());
     let at = dns.listen.parse().map_err(|_| wrong())?;
     let ports = DnsSockets::open(at).await.map_err(failed)?;
@@ -73,7 +72,7 @@ pub async fn open(config: &NodeConfig) -> Result<Option<DnsListener>, RunError> 
     Ok(Some(DnsListener { ports, zone, address }))
 }
 
-/// Answers for as long as the node runs.
+/// Starts the tasks that answer DNS queries for as long as the coordinator runs.
 pub fn spawn_server(context: &Arc<NodeContext>, opened: DnsListener) {
     let DnsListener { ports, zone, address } = opened;
     tracing::info!(%address, "answering DNS");
@@ -87,20 +86,20 @@ pub fn spawn_server(context: &Arc<NodeContext>, opened: DnsListener) {
     context.background_tasks.spawn("DNS", serve(ports, zone, source, TcpLimits::default()));
 }
 
-/// The services by their labels, and where this node is.
+/// The services by DNS label, and this coordinator's locality.
 struct DnsNameTable {
     services: HashMap<String, ServiceName>,
     locality: Locality,
 }
 
-/// The routes of this node, by the labels of services.
+/// Looks up this coordinator's routes for the DNS server, by the service's DNS label.
 struct DnsSource {
     context: Arc<NodeContext>,
     zone: Zone,
-    /// `None`: nothing can be said yet.
+    /// The name table. `None` until the coordinator can answer queries.
     names: ArcSwapOption<DnsNameTable>,
-    /// A service is followed after the first question for it. Its table is then at hand for every
-    /// later question.
+    /// The route subscriptions. A service is subscribed at its first query, so that its routes are
+    /// ready for later ones.
     followed: Mutex<HashMap<ServiceName, watch::Receiver<NewestTable>>>,
 }
 
@@ -120,7 +119,7 @@ impl RouteSource for DnsSource {
     }
 
     fn serial(&self) -> u32 {
-        // Serials wrap, and are compared so (RFC 1982).
+        // DNS serial numbers wrap around, and are compared accordingly (RFC 1982).
         (self.context.state.read().revision().0 & u64::from(u32::MAX)) as u32
     }
 
@@ -134,7 +133,8 @@ impl RouteSource for DnsSource {
 }
 
 impl DnsSource {
-    /// The routes of a service that no question named before; `None`: they cannot be followed.
+    /// Subscribes to a service's routes at its first query, and returns them. `None` if the
+    /// subscription fails.
     fn follow(&self, service: &ServiceName) -> Option<NewestTable> {
         let table_receiver = {
             let state = self.context.state.read();
@@ -176,12 +176,14 @@ impl DnsSource {
         }
     }
 
-    /// Keeps the names current, once this node can say which instance is primary.
+    /// Keeps the name table up to date, starting once this coordinator knows which instances are
+    /// primaries.
     async fn update_names_forever(self: Arc<Self>) {
         while !self.context.health.get().is_ready() {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
-        // By then this node has seen renewals of all live sessions: it denies no primary too early.
+        // Wait until this coordinator has seen a renewal of every live session, so that it does not
+        // wrongly deny that a primary exists.
         tokio::time::sleep(INITIAL_LIVENESS_WAIT).await;
         let mut declared = self.context.routes.watch_declarations();
         let mut left_out = BTreeSet::new();
@@ -189,7 +191,8 @@ impl DnsSource {
             declared.mark_unchanged();
             self.update_names(&mut left_out);
             if declared.changed().await.is_err() {
-                // The hub lives as long as the shell, which is held here.
+                // This cannot happen while this task holds the coordinator's context, which owns
+                // the sender.
                 return;
             }
             tokio::time::sleep(NAME_UPDATE_INTERVAL).await;
@@ -221,8 +224,9 @@ impl DnsSource {
     }
 }
 
-/// Services by their labels, and the services that get no label. If names differ in case alone,
-/// only the name in lower case gets the label. The label of a service must not become another's.
+/// Maps DNS labels to services, and also returns the services that get no label. If names differ
+/// only in case, only the lowercase name gets the label, so that a label never moves to another
+/// service.
 fn by_label(
     names: Vec<ServiceName>,
 ) -> (HashMap<String, ServiceName>, Vec<(ServiceName, &'static str)>) {

@@ -1,5 +1,6 @@
-//! The leader's duty for what runs by the clock: drills, scheduled switchovers, the record of outages, the
-//! deadlines and approval requests of pairs, verifications, and the samples of health summaries.
+//! The Raft leader's loop for time-driven work: drills, scheduled switchovers, outage records, the
+//! deadlines and approval requests of active-active pairs, data verifications, and samples for
+//! health summaries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use regent_core::state::drills::DrillTransition;
 
 use crate::context::NodeContext;
 
-/// Between two looks. No client waits for one.
+/// Interval between polls. No client waits for this work.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl NodeContext {
-    /// Runs the duty until the node stops.
+    /// Runs the time-driven work whenever this coordinator is the Raft leader, until it stops.
     pub async fn lead_drills_forever(self: Arc<Self>) {
         loop {
             self.leadership.wait_for_term_change(None).await;
@@ -57,7 +58,7 @@ impl NodeContext {
         }
     }
 
-    /// Calls `decide` with state and facts locked.
+    /// Calls `decide` with the replicated state and the agents' observations locked.
     pub(crate) fn with_view<T>(&self, term: u64, decide: impl FnOnce(&LeaderView<'_>) -> T) -> T {
         let state = self.state.read();
         let facts = self.observations.facts();
@@ -65,7 +66,8 @@ impl NodeContext {
         decide(&LeaderView { state: &state, facts: &facts, term: Some(term), skew, now, wall })
     }
 
-    /// Proposes the commands of one service in their order, and those of different services side by side.
+    /// Logs and proposes the commands of a decision: in order within a service, and concurrently
+    /// across services.
     async fn propose_decision(&self, decision: Decision) {
         for (command, line) in decision.commands.iter().zip(&decision.report) {
             match command {

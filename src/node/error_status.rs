@@ -1,4 +1,4 @@
-//! What a failed proposal or read looks like to the caller: consensus errors as statuses.
+//! Converts the consensus errors of failed proposals and reads to gRPC statuses.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use regent_raft::api::ConsensusError;
 use regent_rpc::convert::status::{self, Leader, Refused, rule};
 use tonic::{Code, Status};
 
-/// Advice when to come back while there is no leader: well below an election.
+/// Retry delay suggested to clients while there is no leader. It is much shorter than an election.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// Advice when storage is full or failing: it does not heal in milliseconds.
+/// Retry delay suggested to clients when storage is full or failing, which is not fixed within
+/// milliseconds.
 const STORAGE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The status for an error of consensus.
+/// Converts a consensus error to a gRPC status.
 pub fn from_consensus_error(error: ConsensusError) -> Status {
     match error {
         ConsensusError::NotLeader { leader } => {
@@ -44,12 +45,13 @@ pub fn from_consensus_error(error: ConsensusError) -> Status {
     }
 }
 
-/// The status for what cannot be written anywhere that counts.
+/// Returns the UNAVAILABLE status for a write that storage problems prevent.
 pub fn storage_unavailable(what: String) -> Status {
     status::unavailable(rule::STORAGE, what, STORAGE_RETRY_AFTER)
 }
 
-/// If `status` says that the answering node does not lead: where the leader is, if it knew.
+/// Returns `Some` if `status` says that the responding coordinator is not the leader. The inner
+/// value is the leader, if that coordinator knew it.
 pub fn leader_hint(status: &Status) -> Option<Option<Leader>> {
     if status.code() != Code::Unavailable {
         return None;

@@ -1,33 +1,39 @@
-//! How many files this process may have open, and how many of them connections get.
+//! Divides the process's limit on open files between the coordinator's own files and client
+//! connections.
 //!
-//! A socket is a file. Without a share of its own, the log would find none when a thousand clients come,
-//! and many systems still start programs with a limit of 1,024.
+//! Many systems still default to a limit of 1,024. Without a reserved share, a thousand client
+//! sockets would leave no file descriptor for the Raft log.
 
 use regent_rpc::tls::max_pending_handshakes;
 
-/// More than any configured number of connections takes.
+/// A limit on open files that exceeds what any configured number of connections needs.
 pub const AMPLE_FILE_LIMIT: u64 = 1 << 20;
-/// Files that are no client's: log, snapshots and history, connections to the other nodes, ports.
+/// File descriptors reserved for the Raft log, snapshots, the audit history, peer connections and
+/// listening ports.
 const RESERVED_FILES: usize = 96;
-/// Connections of the HTTP port: scrapers and probes, and as many more as strangers may hold.
+/// Connection limit of the HTTP port. It covers scrapers and probes, plus a margin for unknown
+/// clients.
 const MAX_HTTP_CONNECTIONS: usize = 256;
-/// Below this no cluster works; the limit is then wrong, and the log says so.
+/// Minimum number of gRPC connections, below which no cluster works. It applies even if the file
+/// limit is too low, which is logged.
 const MIN_CONNECTIONS: usize = 16;
 
-/// What the ports may take.
+/// The connection limits of the coordinator's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionBudget {
-    /// Places of the gRPC port.
+    /// Maximum number of connections on the gRPC port.
     pub connections: usize,
-    /// Connections of the HTTP port.
+    /// Maximum number of connections on the HTTP port.
     pub http: usize,
 }
 
-/// Shares out `limit` files: what the node needs for itself comes first, `dns` among it.
+/// Computes the connection limits for `limit` open files, after reserving the coordinator's own
+/// files and `dns` for the DNS server.
 pub fn connection_budget(limit: usize, connections: usize, dns: usize) -> ConnectionBudget {
     let http = MAX_HTTP_CONNECTIONS.min(limit / 8);
     let left = limit.saturating_sub(RESERVED_FILES + dns + http);
-    // A port lets connections without an identity wait beside those that have a place.
+    // Connections that have not authenticated yet need file descriptors in addition to the admitted
+    // ones.
     let most = if connections.saturating_add(max_pending_handshakes(connections)) <= left {
         connections
     } else {
@@ -36,7 +42,7 @@ pub fn connection_budget(limit: usize, connections: usize, dns: usize) -> Connec
     ConnectionBudget { connections: most.min(connections).max(MIN_CONNECTIONS), http }
 }
 
-/// Tells an operator that the configured number of connections is out of reach.
+/// Logs a warning if the limit on open files allows fewer connections than configured.
 pub fn warn_if_low(limit: usize, configured: usize, got: ConnectionBudget) {
     if got.connections < configured {
         tracing::warn!(

@@ -1,4 +1,5 @@
-//! A follower's end of forwarding: one stream to the leader carries the entries of all callers.
+//! Forwards proposals from a follower to the Raft leader. One stream carries the entries of all
+//! callers.
 
 use std::sync::Arc;
 
@@ -14,22 +15,23 @@ use tonic::{Response, Status};
 use crate::peers::PeerConnections;
 use crate::telemetry::request;
 
-/// Bytes of entries in one message: far below the largest message among nodes. Entries under way:
-/// below what the leader has of one follower.
+/// Limits of the forwarding stream. A batch is far below the maximum peer message size, and the
+/// number of entries in flight is below what the leader accepts from one follower.
 const LIMITS: MuxLimits = MuxLimits { batch_bytes: 1024 * 1024, max_in_flight: 6_144 };
 
-/// What became of a forwarded entry.
+/// The outcome of forwarding an entry to the leader.
 #[derive(Debug)]
 pub enum ForwardOutcome {
-    /// The leader's answer; a status says that it was refused, or what is unknown about it.
+    /// The leader answered. An error status means that the entry was refused, or that its outcome
+    /// is unknown.
     Answer(Result<Reply, Status>),
-    /// It may or may not have arrived.
+    /// No answer came, so the entry may or may not have reached the leader.
     Lost,
-    /// It was not sent.
+    /// The entry was certainly not sent.
     NotSent,
 }
 
-/// Streams to leaders; one at a time, made when first needed.
+/// Forwards entries to the Raft leader over a single stream, which is opened on first use.
 pub struct Forwarder {
     peers: Arc<PeerConnections>,
     current_stream: Mutex<Option<LeaderStream>>,
@@ -42,13 +44,13 @@ struct LeaderStream {
 }
 
 impl Forwarder {
-    /// Opens streams through `peers`.
+    /// Creates a forwarder that opens its streams through `peers`.
     pub fn new(peers: Arc<PeerConnections>) -> Self {
         Self { peers, current_stream: Mutex::default() }
     }
 
-    /// Hands `entry` to `leader` and waits for its answer until `until`. Dropped earlier, the entry
-    /// may still take effect.
+    /// Sends `entry` to `leader`, and waits for the answer until `until`. If the future is dropped
+    /// earlier, the entry may still take effect.
     pub async fn forward(&self, leader: &Leader, entry: Bytes, until: Instant) -> ForwardOutcome {
         let request_id = request::current().map_or_else(String::new, |id| id.to_string());
         let ask = MuxRequest { request_id, ..MuxRequest::new("", entry, until) };
@@ -64,7 +66,8 @@ impl Forwarder {
         }
     }
 
-    /// The stream to `leader`; a new one if the last has ended: it may fare better.
+    /// Returns the stream to `leader`. Opens a new one if the previous stream has ended or goes to
+    /// another leader.
     fn stream(&self, leader: &Leader) -> Mux {
         let mut current_stream = self.current_stream.lock();
         if let Some(open) = &*current_stream

@@ -1,5 +1,5 @@
-//! Figures that are read rather than counted: filled in before each scrape, or, where that would
-//! take long, kept by a task of their own.
+//! The metrics that are read from the coordinator's state instead of counted as events. Most are
+//! filled in before each scrape, and the expensive ones are maintained by background tasks.
 
 mod drills;
 mod notifications;
@@ -22,19 +22,20 @@ use crate::http::Metrics;
 use crate::http::metrics::{CaBundleLabel, KindLabel, set_counter as show_count};
 use crate::routes::{RouterCount, WriteRouteCounts};
 
-/// Elections looked at in one step of [`count_held`]: a fraction of a millisecond with the state
-/// locked, so that applying does not notice.
+/// Number of elections that [`count_held_elections`] examines in one batch. A batch locks the state
+/// for a fraction of a millisecond, so applying entries is not noticeably delayed.
 const BATCH_SIZE: usize = 1_000;
-/// Between two steps: all elections a cluster may have take twenty seconds, and few a tenth.
+/// Interval between batches. Counting takes twenty seconds at the maximum number of elections, and
+/// a tenth of a second with few.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Between two counts.
+/// Pause between two complete counts of the elections.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 fn gauge(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// Makes every scrape show what `context` knows at that moment.
+/// Registers a callback that fills in the metrics from `context` before each scrape.
 pub fn register_scrape_hook(context: &Arc<NodeContext>) {
     let weak = Arc::downgrade(context);
     context.metrics.before_scrape(move |metrics| fill(metrics, &weak));
@@ -44,7 +45,8 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     let Some(context) = context.upgrade() else { return };
     fill_raft(metrics, &context);
     fill_tls(metrics, &context);
-    // A node that is cut off has an old state, which would keep alerts firing.
+    // An isolated leader does not count as leading, because its stale state would keep alerts
+    // firing.
     let leads = context.leadership.is_leader() && !context.has_lost_majority();
     services::fill(metrics, &context, leads);
     metrics.clock_skew.set(context.comparison.worst_ppm() as f64);
@@ -118,7 +120,7 @@ fn fill_tls(metrics: &Metrics, context: &NodeContext) {
     }
 }
 
-/// Counts the leaderships that this node sees begin, until consensus ends.
+/// Counts the leader changes that this coordinator sees, until Raft shuts down.
 pub async fn count_leader_changes(context: Arc<NodeContext>) {
     let mut status = context.leadership.watch();
     let mut last = None;
@@ -127,7 +129,7 @@ pub async fn count_leader_changes(context: Arc<NodeContext>) {
             let status = status.borrow_and_update();
             status.leader.map(|leader| (status.term, leader))
         };
-        // A time without a leader is the gap between two leaderships, not one of them.
+        // A period without a leader is not counted as a leader change.
         if now.is_some() && now != last {
             context.metrics.raft_leader_changes.inc();
             last = now;
@@ -138,8 +140,8 @@ pub async fn count_leader_changes(context: Arc<NodeContext>) {
     }
 }
 
-/// Counts the elections with a live holder, over and over. It counts a few at a time, because other
-/// tasks must not wait for the state until all elections are counted.
+/// Repeatedly counts the elections that have a live holder. It works in batches, so that the state
+/// is never locked for a whole count.
 pub async fn count_held_elections(context: Arc<NodeContext>) {
     let mut ticks = tokio::time::interval(BATCH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -158,8 +160,8 @@ pub async fn count_held_elections(context: Arc<NodeContext>) {
     }
 }
 
-/// How many of the next [`STEP`] elections behind `after` have a live holder, and the name of the
-/// last one; `None` when there are no more.
+/// Counts how many of the next [`BATCH_SIZE`] elections after `after` have a live holder. Also
+/// returns the name of the last one, or `None` if no more follow.
 fn count_held_batch(
     context: &NodeContext,
     after: Option<&ElectionName>,

@@ -1,7 +1,7 @@
-//! The site's programs that the leader runs: one announces a question, one switches a host off
-//! (docs/hooks.md).
+//! Runs the user-supplied hooks on the Raft leader (docs/hooks.md). The `question` hook announces
+//! an approval request, and the `fence` hook powers off a host.
 //!
-//! Each run is a task of its own, so no decision waits for it.
+//! Each call runs in its own task, so no decision waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,20 +17,23 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use crate::context::NodeContext;
 
-/// Between two looks for new questions.
+/// Interval between checks for new approval requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// An announcement that failed is tried again after this long, while its question is open.
+/// Retry delay for a failed announcement, while its approval request is still open.
 const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Announcements at the same time: a region that fails opens a question for each of its services.
+/// Maximum number of concurrent announcements. A failed region opens an approval request for each
+/// of its services.
 const MAX_CONCURRENT_ANNOUNCEMENTS: usize = 8;
-/// The result of a fence hook is proposed this often. After that the leader takes the call for failed.
+/// Number of attempts to write a fence hook's result to the Raft log. If all fail, the leader
+/// treats the call as failed.
 const RECORD_TRIES: u32 = 8;
 
 /// The service and the id of an approval request.
 type RequestKey = (ServiceName, Revision);
 
 impl NodeContext {
-    /// Announces each open question at least once, until the node stops. A new leader announces it again.
+    /// Announces each open approval request at least once, until the coordinator stops. A new Raft
+    /// leader announces it again.
     pub async fn announce_forever(self: Arc<Self>) {
         if self.config.hooks.question.is_empty() {
             return std::future::pending().await;
@@ -106,7 +109,8 @@ impl NodeContext {
         (((*service).clone(), asked.id), facts)
     }
 
-    /// Runs the fence hook for a call that this node has put into the log, and records its end (D14).
+    /// Runs the fence hook for a call that this coordinator has written to the Raft log, and
+    /// records the result. See the verified fence hook rule (D14).
     pub(crate) async fn run_fence_hook(self: Arc<Self>, service: ServiceName, call: Revision) {
         let Some((facts, verified)) = self.fence_hook_input(&service, call) else { return };
         let hooks = &self.config.hooks;
@@ -125,7 +129,8 @@ impl NodeContext {
         }
     }
 
-    /// What the fence hook is told, and the line by which it says that the host is off.
+    /// Returns the fence hook's input, and the line that the hook must print to confirm that the
+    /// host is off. `None` if the call is no longer open.
     fn fence_hook_input(&self, service: &ServiceName, id: Revision) -> Option<(Value, String)> {
         let state = self.state.read();
         let call = state

@@ -1,9 +1,9 @@
-//! This start of this node: its disk, the boot counter, a nonce, and the lock that keeps a second
-//! process off the directory (protocol.md B).
+//! The identity of this coordinator process: its disk id, boot counter and nonce, and the lock that
+//! keeps a second process out of the data directory.
 //!
-//! What lies on disk, and what is refused, is [`regent_raft::store::identity`]: the counter is
-//! durable before anything else starts, so that peers can tell a disk that went back in time (a
-//! restored image, a clone) from one that only restarted.
+//! [`regent_raft::store::identity`] defines the on-disk format and its checks. The boot counter is
+//! durable before anything else starts, so that peers can distinguish a restart from a disk that
+//! was restored from an image or cloned.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -21,18 +21,19 @@ use crate::config::RAFT_DIR;
 /// Name of the lock file in the data directory.
 pub const LOCK: &str = "lock";
 
-/// This start of this node.
+/// Identifies this start of the coordinator, and holds the lock on its data directory.
 #[derive(Debug)]
 pub struct ProcessIdentity {
     /// Random id of the disk.
     pub disk: u64,
-    /// This start's number, 1 for the first.
+    /// The boot counter, which is 1 at the first start.
     pub boot: u64,
-    /// Random, new at each start.
+    /// A random value that is new at each start.
     pub nonce: Nonce,
     record: disk::DiskIdentity,
     dir: PathBuf,
-    /// Held for as long as the node lives: two processes on one directory would vote twice.
+    /// Held for the coordinator's lifetime, because two processes on one directory could vote
+    /// twice.
     _lock: File,
 }
 
@@ -42,15 +43,14 @@ pub enum ProcessIdentityError {
     /// The lock file could not be used.
     #[error("cannot {action} {path}", path = .path.display())]
     Io {
-        /// What was tried.
+        /// The action that failed, such as "lock".
         action: &'static str,
-        /// On which file.
+        /// Path of the lock file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the lock on the data directory.
     #[error("another process is using the data directory {dir}; stop it first", dir = .0.display())]
     InUse(PathBuf),
     /// The directory was written on another volume.
@@ -61,22 +61,23 @@ pub enum ProcessIdentityError {
     Copy {
         /// The configured `volume_id`.
         volume: String,
-        /// The recorded one.
+        /// The volume id that is recorded in the data directory.
         original: String,
     },
-    /// What lies there is not this node's, or not whole.
+    /// The data directory belongs to another coordinator, or is incomplete.
     #[error(transparent)]
     Disk(#[from] disk::DiskIdentityError),
 }
 
-/// Takes the lock of `dir`, which outlives the call in the returned file.
+/// Locks the data directory `dir`. The lock is held until the returned file is dropped.
 ///
 /// # Errors
-/// [`IdentityError::InUse`] when another process has it.
+/// [`IdentityError::InUse`] if another process holds the lock.
 pub fn lock(dir: &Path) -> Result<File, ProcessIdentityError> {
     let path = dir.join(LOCK);
     let error = |action, source| ProcessIdentityError::Io { action, path: path.clone(), source };
-    // Durable with its parents: what is written into it must not vanish with its name.
+    // Create the directory and its parents durably, so that a crash cannot lose the files written
+    // into it.
     RealDisk.create_dir_all(dir).map_err(|source| error("create the directory of", source))?;
     let file = OpenOptions::new()
         .create(true)
@@ -93,10 +94,10 @@ pub fn lock(dir: &Path) -> Result<File, ProcessIdentityError> {
 }
 
 impl ProcessIdentity {
-    /// Locks `dir`, the data directory, counts this start and makes it durable.
+    /// Locks the data directory `dir`, and durably increments the boot counter.
     ///
     /// # Errors
-    /// [`IdentityError`]; nothing may start then.
+    /// [`IdentityError`]. The coordinator must not start.
     pub fn open(dir: &Path, node: NodeId, cluster: &str) -> Result<Self, ProcessIdentityError> {
         let lock = lock(dir)?;
         let log = dir.join(RAFT_DIR);
@@ -111,24 +112,24 @@ impl ProcessIdentity {
         })
     }
 
-    /// Why this disk is in quarantine since an earlier start; `None` when it is not.
+    /// Returns the reason if an earlier start has quarantined this disk.
     ///
     /// # Errors
-    /// What the disk said; the node must not go on then.
+    /// A disk error. The coordinator must not continue.
     pub fn quarantine_reason(&self) -> Result<Option<String>, ProcessIdentityError> {
         Ok(quarantine::read(&RealDisk, &self.dir)?)
     }
 
-    /// Whether the log was there at an earlier start.
+    /// True if the Raft log is recorded as having been created.
     pub fn has_log(&self) -> bool {
         self.record.log == LogCreationState::Made
     }
 
-    /// Notes that the log is there, before the node may vote: from now on a start without it is
-    /// refused.
+    /// Records that the Raft log exists, which must happen before the coordinator votes. From then
+    /// on, a start without the log is refused.
     ///
     /// # Errors
-    /// What the disk said; the node must not go on then.
+    /// A disk error. The coordinator must not continue.
     pub fn mark_log_created(&mut self) -> Result<(), ProcessIdentityError> {
         if !self.has_log() {
             self.record.log = LogCreationState::Made;
@@ -138,10 +139,10 @@ impl ProcessIdentity {
     }
 }
 
-/// Notes on disk that the data directory `dir` is in quarantine, for all starts to come.
+/// Records on disk that the data directory `dir` is quarantined, for all future starts.
 ///
 /// # Errors
-/// What the disk said.
+/// A disk error.
 pub fn mark_quarantined(dir: &Path, why: &str) -> Result<(), ProcessIdentityError> {
     Ok(quarantine::mark(&RealDisk, dir, why)?)
 }

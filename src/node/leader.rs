@@ -1,11 +1,11 @@
-//! What a leader does by itself. Once per tick: begin the cluster, expire what lapsed. A few times a
-//! second, beside the ticks: add nodes, finish what was interrupted, step aside when its own disk
-//! fails.
+//! The Raft leader's own background work. At every tick it bootstraps the cluster if needed, and
+//! expires leases. A slower loop adds coordinators, finishes interrupted membership changes, and
+//! gives up leadership if the local disk fails.
 //!
-//! Nothing that a leader remembers matters. Each act is an entry that `apply` judges again. The
-//! leader proposes it when its time has come by the leader's own clocks (C2). A new leader finds
-//! the same things to do. `is_leader` is only a hint: an isolated leader says yes, too, but what it
-//! proposes is never committed.
+//! Safety does not depend on the leader's memory. Each action is a log entry that `apply` validates
+//! again, and a new leader finds the same work. Expiries are timed by the leader's own clocks,
+//! under the late coordinator expiry rule (C2). `is_leader` is only a hint: an isolated leader
+//! still believes it, but its proposals never commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,42 +25,48 @@ use crate::identity::random_nonzero;
 use crate::members::ADDITION_INTERVAL;
 use crate::refusals::FLUSH_INTERVAL;
 
-/// How long one entry of a duty may take; what was lost is proposed again at a later tick.
+/// Timeout of one proposal by the leader. A lost proposal is repeated at a later tick.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node whose wait has taken longer than this has stood still.
+/// If the wait between two ticks takes longer than this, the process is considered to have stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(IDLE_HORIZON_MS + 1_000);
-/// If it leads within this time, it waits for renewals before it expires a session. An election often
-/// follows when all nodes have stood still.
+/// A coordinator that leads within this time after a stall waits for renewals before it expires any
+/// session. An election often follows when all coordinators have stalled.
 const POST_STALL_WINDOW: Duration = Duration::from_secs(4);
-/// That wait outlasts the patience of an agent with slow nodes (Q8).
+/// How long the leader waits for renewals after a stall. It is longer than an agent waits for slow
+/// coordinators under coordinator overload protection (Q8).
 const POST_STALL_GRACE: Duration = Duration::from_millis(1_700);
-/// How often the slower duties are looked at.
+/// Interval of the leader's slower loop.
 const SLOW_INTERVAL: Duration = ADDITION_INTERVAL;
-/// A disk that is full for a moment is no reason to move; one that stays so is.
+/// How long the leader's disk must refuse writes before it transfers leadership. A disk that is
+/// full only briefly is no reason to transfer.
 const STORAGE_FAILURE_GRACE: Duration = Duration::from_secs(1);
-/// Between two tries to hand leadership over because of storage.
+/// Minimum interval between attempts to transfer leadership because of a storage problem.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// An interrupted membership change is left alone for this long: it may be under way.
+/// How long a joint membership is left alone before the leader finishes the change, which may still
+/// be in progress.
 const JOINT_MEMBERSHIP_GRACE: Duration = Duration::from_secs(2);
 
-/// What a leader remembers between slow ticks.
+/// The state that the leader's slower loop keeps between iterations.
 #[derive(Default)]
 struct SlowLoopState {
     storage_problem_since: Option<Instant>,
     last_transfer_at: Option<Instant>,
     joint_since: Option<Instant>,
-    /// The announced node that the log has last named as the reason for an old feature level.
+    /// The joining coordinator that was last logged as the reason for not raising the feature
+    /// level.
     level_blocker: Option<NodeId>,
 }
 
 impl NodeContext {
-    /// Runs the duties until the node stops.
+    /// Bootstraps the cluster and expires leases whenever this coordinator is the Raft leader,
+    /// until it stops.
     pub async fn lead_forever(self: Arc<Self>) {
         let tick = Duration::from_millis(self.config.timing().commit_tick_ms.max(5));
         let mut ticks = tokio::time::interval(tick);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut caught_up, mut wait_started_at) = (None, None::<Instant>);
-        // The end of the last standstill, and the term that has waited since.
+        // When the last stall ended, and the term in which the leader has already waited since
+        // then.
         let mut thawed = None::<(Instant, Option<u64>)>;
         loop {
             ticks.tick().await;
@@ -105,7 +111,7 @@ impl NodeContext {
         }
     }
 
-    /// Skips the ticks in which nothing can lapse.
+    /// Sleeps through the ticks in which no lease can expire.
     async fn skip_idle_ticks(&self, term: Option<u64>) {
         let mut least_ttl_ms = self.clocks.least_ttl_ms();
         let is_quiet = {
@@ -122,9 +128,8 @@ impl NodeContext {
         }
     }
 
-    /// Runs the duties that wait for other nodes, until the node stops. They run apart from the
-    /// ticks, because a tick must not wait for another node: a lease that lapsed ends within a tick
-    /// or two.
+    /// Runs the leader's work that waits for other coordinators. It is separate from the tick loop,
+    /// which must never wait for a peer, so that an expired lease ends within a tick or two.
     pub async fn lead_slowly_forever(self: Arc<Self>) {
         let mut slow = SlowLoopState::default();
         loop {
@@ -139,9 +144,8 @@ impl NodeContext {
         }
     }
 
-    /// Whether this node leads in `term`, and has applied everything from before that term. A
-    /// quorum round proves that it leads. Once the index of that round is applied, the rest is
-    /// proven, too.
+    /// Returns true if this coordinator is the leader in `term` and has applied all entries from
+    /// earlier terms. A linearizable read proves both.
     pub(crate) async fn catch_up(&self, term: u64) -> bool {
         let until = Instant::now() + PROPOSE_TIMEOUT;
         let proven = self.reads.linearizable(until).await.is_ok();
@@ -149,7 +153,8 @@ impl NodeContext {
         proven && status.is_leader && status.term == term
     }
 
-    /// Makes sure that the cluster has its first entry. `false`: not yet.
+    /// Proposes the cluster's bootstrap entry if there is none. Returns false if the cluster is not
+    /// bootstrapped yet.
     async fn ensure_bootstrapped(&self) -> bool {
         if self.state.read().cluster().is_bootstrapped() {
             return true;
@@ -178,10 +183,11 @@ impl NodeContext {
         }
     }
 
-    /// C4 and C8: proposes the end of what lapsed. `None`: this node does not lead.
+    /// Proposes the expiry of sessions and of unconfirmed grants, under the logged lease expiry
+    /// (C4) and grant confirmation (C8) rules. `term` is `None` on a follower.
     async fn expire(&self, term: Option<u64>) {
         let decision = {
-            // State before clocks: the order in which `apply` takes them.
+            // Lock the state before the clocks, in the same order as `apply`.
             let state = self.state.read();
             let skew = self.comparison.skew();
             let mut expiry = self.expiry.lock();
@@ -205,7 +211,8 @@ impl NodeContext {
         }
     }
 
-    /// Proposes for the leader itself; `None`: it was not committed, as far as is known.
+    /// Proposes a command in the cluster's own name. Returns `None` if it is not known to have
+    /// committed.
     pub(crate) async fn propose_as_cluster(&self, command: &StateCommand) -> Option<Reply> {
         let until = Instant::now() + PROPOSE_TIMEOUT;
         let reply = self.propose(Principal::cluster(), None, command, until).await;
@@ -229,7 +236,7 @@ impl NodeContext {
         self.raise_feature_level(slow).await;
     }
 
-    /// Hands leadership over while this node's own disk does not take writes.
+    /// Transfers Raft leadership if this coordinator's disk keeps refusing writes.
     async fn transfer_on_disk_failure(&self, status: &ConsensusStatus, slow: &mut SlowLoopState) {
         if status.storage_problem.is_empty() {
             slow.storage_problem_since = None;
@@ -279,9 +286,9 @@ impl NodeContext {
         slow.joint_since = None;
     }
 
-    /// Raises the feature level once every member has said that it can read it. A node that waits to
-    /// be added holds the level too, because it may run the release before. A new cluster has no such
-    /// release to keep, and does not wait.
+    /// Raises the feature level once every member has reported that it supports the level. A
+    /// coordinator that is waiting to be added blocks this too, because it may run the previous
+    /// release. A new cluster has no previous release to support, and does not wait.
     async fn raise_feature_level(&self, slow: &mut SlowLoopState) {
         let have = self.state.read().cluster().feature_level;
         if have >= FEATURE_LEVEL {
@@ -301,7 +308,7 @@ impl NodeContext {
             }
             return;
         }
-        // The status of this tick lacks a learner that the tick has added.
+        // Fetch the status again, because this iteration may just have added a learner.
         let status = self.consensus.fresh_status();
         let others = status.members.iter().map(|(id, _, _)| *id);
         let others: Vec<NodeId> = others.filter(|id| *id != self.node).collect();
@@ -323,7 +330,7 @@ impl NodeContext {
         }
     }
 
-    /// Puts this start into the log; returns once it is there, or once the log refuses it.
+    /// Records this process start in the Raft log. Returns once the entry is applied or rejected.
     pub async fn record_boot(&self) {
         let start = self.peers.start();
         let command = StateCommand::Cluster(ClusterCommand::RecordBoot {
@@ -362,7 +369,7 @@ impl NodeContext {
         }
     }
 
-    /// Puts refused attempts into the log, once a second, on every node.
+    /// Writes refused requests to the Raft log once a second. This runs on every coordinator.
     pub async fn flush_refusals_forever(self: Arc<Self>) {
         let by = Principal::new(regent_core::authz::AccessRole::Node, self.node.to_string());
         loop {
@@ -371,8 +378,8 @@ impl NodeContext {
         }
     }
 
-    /// Keeps the believed-live clocks fed (C3): a round at least every ttl/6 while there are
-    /// sessions.
+    /// Runs a read index round at least every sixth of the shortest TTL while sessions exist, so
+    /// that they stay believed live under the bounded staleness rule (C3).
     pub async fn refresh_liveness_forever(self: Arc<Self>) {
         const RETRY: Duration = Duration::from_millis(50);
         let mut least_ttl_ms = self.clocks.least_ttl_ms();

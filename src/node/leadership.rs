@@ -1,5 +1,6 @@
-//! Where the leader is, as far as this node knows: a hint, good for routing requests, never for
-//! deciding anything (an isolated leader still believes in itself).
+//! Tracks which coordinator is the Raft leader, as far as this coordinator knows. This is only a
+//! hint for routing requests and must not be used for decisions, because an isolated leader still
+//! believes that it leads.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tonic::Status;
 
 use crate::error_status::RETRY_AFTER;
 
-/// Follows the consensus status.
+/// This coordinator's view of who the Raft leader is, taken from the consensus status.
 #[derive(Clone)]
 pub struct Leadership {
     node: NodeId,
@@ -21,7 +22,7 @@ pub struct Leadership {
     election_wait: Duration,
 }
 
-/// The leader in a status, if its address is known.
+/// Returns the leader according to `status`, if the leader and its address are known.
 pub fn leader_of(status: &ConsensusStatus) -> Option<Leader> {
     let node = status.leader?;
     let (_, member, _) = status.members.iter().find(|(id, _, _)| *id == node)?;
@@ -29,7 +30,8 @@ pub fn leader_of(status: &ConsensusStatus) -> Option<Leader> {
 }
 
 impl Leadership {
-    /// Follows `status` of this node; requests wait up to `patience` for a leader.
+    /// Creates a view of coordinator `node`'s `status`. Requests wait up to `election_wait` for a
+    /// leader.
     pub fn new(
         node: NodeId,
         status: watch::Receiver<ConsensusStatus>,
@@ -38,46 +40,46 @@ impl Leadership {
         Self { node, status, election_wait }
     }
 
-    /// Whether this node believes that it leads.
+    /// True if this coordinator believes that it is the Raft leader.
     pub fn is_leader(&self) -> bool {
         self.status.borrow().is_leader
     }
 
-    /// The leader now.
+    /// Returns the current leader, if one is known.
     pub fn current_leader(&self) -> Option<Leader> {
         leader_of(&self.status.borrow())
     }
 
-    /// Everything known.
+    /// Returns a copy of the current consensus status.
     pub fn status(&self) -> ConsensusStatus {
         self.status.borrow().clone()
     }
 
-    /// A receiver of every change.
+    /// Returns a receiver that follows the consensus status.
     pub fn watch(&self) -> watch::Receiver<ConsensusStatus> {
         self.status.clone()
     }
 
-    /// Where this node is, if it is a member.
+    /// Returns this coordinator's locality, if it is a member.
     pub fn own_locality(&self) -> Option<Locality> {
         let status = self.status.borrow();
         Some(status.members.iter().find(|(id, ..)| *id == self.node)?.1.locality.clone())
     }
 
-    /// This node.
+    /// Returns this coordinator's id.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The instant at which waiting for a leader is given up, within `until`.
+    /// Returns the deadline for waiting for a leader, which is no later than `until`.
     pub fn leader_wait_deadline(&self, until: Instant) -> Instant {
         until.min(Instant::now() + self.election_wait)
     }
 
-    /// Waits for a leader other than `not`.
+    /// Waits until a leader other than `not` is known.
     ///
     /// # Errors
-    /// UNAVAILABLE when there is none by `until`.
+    /// UNAVAILABLE if there is none by `until`.
     pub async fn wait_for_leader(
         &self,
         not: Option<NodeId>,
@@ -101,24 +103,24 @@ impl Leadership {
         }
     }
 
-    /// Returns when this node leads in another term than `term`, or leads or follows otherwise than
-    /// that says (`None`: it does not lead).
+    /// Waits until the term in which this coordinator leads differs from `term`, where `None`
+    /// stands for not leading.
     pub async fn wait_for_term_change(&self, term: Option<u64>) {
         let mut status = self.status.clone();
         let leads = |s: &ConsensusStatus| s.is_leader.then_some(s.term);
         if status.wait_for(|s| leads(s) != term).await.is_err() {
-            // Consensus is gone, and with it whatever could still change.
+            // Raft has shut down, so the status will never change again.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Returns when a node other than `node` is known to lead.
+    /// Waits until a coordinator other than `node` is known to be the leader.
     pub async fn wait_for_leader_change(&self, node: NodeId) {
         let mut status = self.status.clone();
         let moved = |s: &ConsensusStatus| s.leader.is_some_and(|leader| leader != node);
         let gone = status.wait_for(moved).await.is_err();
         if gone {
-            // Consensus is gone; the caller's own deadline ends its wait.
+            // Raft has shut down. The caller's own deadline ends the wait.
             std::future::pending::<()>().await;
         }
     }

@@ -1,9 +1,9 @@
-//! regent-node: one coordinator process, `regent server`.
+//! The coordinator process, `regent server`.
 //!
-//! The node is a shell around [`regent_core`] and [`regent_raft`]. It takes requests over mTLS,
-//! checks the caller's rights, turns requests into log entries or linearizable reads, and answers.
-//! It decides nothing by itself: `State::apply` decides from the log alone what is granted, refused
-//! or expired.
+//! A coordinator is the I/O layer around [`regent_core`] and [`regent_raft`]. It accepts requests
+//! over mTLS, checks the caller's permissions, and turns the requests into Raft log entries or
+//! linearizable reads. It makes no decisions itself: `State::apply` decides from the Raft log alone
+//! what is granted, refused or expired.
 
 pub mod admission;
 pub mod agents;

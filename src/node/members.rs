@@ -1,10 +1,10 @@
-//! Changes of the membership: allocate an id, add as learner once the node answers, promote,
-//! remove, transfer. Each act is in the audit chain, refused ones as well.
+//! Changes of the coordinator membership: allocating an id, adding a learner, promoting, removing,
+//! and transferring leadership. Every action is recorded in the audit chain, even if it is refused.
 //!
-//! Ids come from the log and are never given twice (I9): a reused id would let an old disk vote.
-//! An addition waits in this node's memory until the new node answers; if the leader changes
-//! meanwhile, the same request sent again gets the same id (deduplicated by the log) and waits
-//! there. Nothing is lost but the waiting.
+//! Under the unique coordinator id rule (I9), the Raft log never assigns an id twice, because a
+//! reused id would let an old disk vote. An addition waits in the leader's memory until the new
+//! coordinator answers. If the leader changes meanwhile, the repeated request is deduplicated, gets
+//! the same id, and waits on the new leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,59 +32,63 @@ use crate::context::NodeContext;
 use crate::error_status;
 use crate::startup_admission::{HELLO_TIMEOUT, HelloVerdict};
 
-/// How long an addition waits for the new node: time to issue its certificate and start it.
+/// How long an addition waits for the new coordinator. This leaves time to issue its certificate
+/// and start it.
 const ADDITION_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Additions at a time; members change one at a time anyway.
+/// Maximum number of pending additions. The membership changes one coordinator at a time anyway.
 pub const MAX_ADDITIONS: usize = 16;
-/// How often the new nodes are asked.
+/// Interval at which the leader contacts the coordinators that are waiting to be added.
 pub const ADDITION_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Subject of readiness under which a removed node says so.
+/// The readiness key under which a coordinator reports that it was removed.
 pub const MEMBERSHIP_READINESS_KEY: &str = "membership";
-/// How often a node looks whether the cluster goes on without it.
+/// Interval at which a coordinator checks whether it has been removed from the cluster.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest time between two questions of a node to which nothing new comes: an idle cluster.
+/// Longest interval between removal queries to the peers while no new entries arrive, as in an idle
+/// cluster.
 const MAX_REMOVAL_QUERY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Nodes with an id that are not members yet. Only the leader that promised an addition may carry
-/// it out, and only while it has led without a pause: another leader may have added the node since,
-/// and removed it, and an id is never used again.
+/// The coordinators that have an id but are not members yet. Only the leader that accepted an
+/// addition may complete it, and only in the same term. Another leader may have added and removed
+/// the coordinator since, and an id must never be reused.
 #[derive(Default)]
 pub struct PendingAdditions {
     waiting: Mutex<BTreeMap<NodeId, PendingAddition>>,
-    /// Held from the check of the survival goal until the change of the voters is over.
+    /// Held from the check of the survival goal until the change of voters has finished.
     voter_change_lock: tokio::sync::Mutex<()>,
 }
 
 struct PendingAddition {
     member: RaftMember,
     until: Instant,
-    /// The term in which it was promised.
+    /// The Raft term in which the addition was accepted.
     term: u64,
-    /// What the node at the address objected to last; logged once.
+    /// The last reason why the process at the address could not be added, kept so that it is logged
+    /// only once.
     objection: String,
 }
 
 impl PendingAdditions {
-    /// This node does not lead: it forgets the additions that it promised.
+    /// Drops all pending additions, because this coordinator is not the leader.
     pub fn clear(&self) {
         self.waiting.lock().clear();
     }
 
-    /// The nodes that wait, each with what stands against it if its address answered.
+    /// Returns the coordinators that are waiting to be added, each with the last objection to it,
+    /// if any.
     pub fn waiting(&self) -> Vec<(NodeId, String)> {
         let waiting = self.waiting.lock();
         waiting.iter().map(|(node, it)| (*node, it.objection.clone())).collect()
     }
 
-    /// The leader of `term` will add the node once it answers.
+    /// Registers a coordinator that the leader of `term` will add once it answers.
     pub fn register(&self, node: NodeId, member: RaftMember, term: u64) {
         let until = Instant::now() + ADDITION_TIMEOUT;
         let addition = PendingAddition { member, until, term, objection: String::new() };
         self.waiting.lock().insert(node, addition);
     }
 
-    /// Those of `term` that still have time; the others are dropped.
+    /// Returns the unexpired additions of `term`, and drops all others.
     pub fn due(&self, term: u64) -> Vec<(NodeId, RaftMember)> {
         let now = Instant::now();
         let mut waiting = self.waiting.lock();
@@ -102,7 +106,7 @@ impl PendingAdditions {
         waiting.iter().map(|(node, it)| (*node, it.member.clone())).collect()
     }
 
-    /// Notes why the process that answers at the node's address cannot be added.
+    /// Records why the process that answers at the new coordinator's address cannot be added.
     fn record_objection(&self, node: NodeId, objection: String) {
         if let Some(it) = self.waiting.lock().get_mut(&node)
             && it.objection != objection
@@ -119,11 +123,11 @@ impl PendingAdditions {
     }
 }
 
-/// The member that a node becomes after this answer to a hello: what the addition says of it,
-/// filled with what its own configuration says.
+/// Builds the membership entry for a new coordinator: the requested `member`, with empty fields
+/// filled from its hello response.
 ///
 /// # Errors
-/// What speaks against it, for people.
+/// The objection to adding it, as text for operators.
 fn member_from_hello(member: &RaftMember, mut answer: HelloResponse) -> Result<RaftMember, String> {
     let own = announced::member_from_proto(answer.announced.take().unwrap_or_default())?;
     match HelloVerdict::from(answer) {
@@ -132,9 +136,8 @@ fn member_from_hello(member: &RaftMember, mut answer: HelloResponse) -> Result<R
     }
 }
 
-/// Whether a list of members, made after a round among a quorum, says that `node` was removed. Only
-/// what is committed counts: a removal under way may come to nothing, and then the node must still
-/// vote.
+/// True if a quorum-confirmed member list shows that `node` was removed. Only a committed removal
+/// counts, because a removal in progress may fail, and the coordinator must then still vote.
 fn confirms_removal(list: &ListMembersResponse, node: NodeId) -> bool {
     !list.committed.is_empty()
         && !list.committed.contains(&node.0)
@@ -142,10 +145,11 @@ fn confirms_removal(list: &ListMembersResponse, node: NodeId) -> bool {
 }
 
 impl NodeContext {
-    /// Allocates an id and waits (in the background) for the node to answer at its address.
+    /// Allocates an id for a new coordinator, which is added in the background once it answers at
+    /// its address.
     ///
     /// # Errors
-    /// Consensus errors as statuses; RESOURCE_EXHAUSTED when too many additions wait.
+    /// Consensus errors as statuses. RESOURCE_EXHAUSTED if too many additions are pending.
     pub async fn add_member(
         &self,
         by: &Principal,
@@ -185,15 +189,17 @@ impl NodeContext {
             ));
         }
         drop(waiting);
-        // In doubt of an older term: then the next look drops it, and the caller asks again.
+        // The term may be outdated by now. The next poll then drops the addition, and the caller
+        // must repeat the request.
         self.additions.register(node, member, known.term);
         Ok(node)
     }
 
-    /// One look at the nodes that wait to be added; called on the leader of `term`.
+    /// Contacts each pending coordinator once, and adds those that answer as learners. Called on
+    /// the leader of `term`.
     pub async fn continue_additions(&self, term: u64) {
         let waiting = self.additions.due(term);
-        // All are asked at once: a node that never answers costs a timeout, and there may be many.
+        // Contact them concurrently, because each one that does not answer costs a full timeout.
         let asked = waiting.iter().map(|(node, member)| self.hello_answer(*node, &member.address));
         let answers = join_all(asked).await;
         for ((node, member), answer) in waiting.into_iter().zip(answers) {
@@ -238,10 +244,10 @@ impl NodeContext {
         }
     }
 
-    /// Gives a caught-up learner a vote.
+    /// Makes a caught-up learner a voter.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION says what it lacks.
+    /// FAILED_PRECONDITION, with the requirement that is not met.
     pub async fn promote_member(&self, by: &Principal, node: NodeId) -> Result<(), Status> {
         self.require_leader()?;
         let outcome = self.change_voters(Some(node), None, self.consensus.promote(node)).await;
@@ -280,10 +286,11 @@ impl NodeContext {
         change.await
     }
 
-    /// Removes a member.
+    /// Removes a member, or cancels its pending addition.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION when the rest could not elect a leader, or would lack audit records at `until`.
+    /// FAILED_PRECONDITION if the remaining members could not elect a leader, or would still lack
+    /// audit records at `until`.
     pub async fn remove_member(
         &self,
         by: &Principal,
@@ -301,10 +308,10 @@ impl NodeContext {
         outcome.map_err(error_status::from_consensus_error)
     }
 
-    /// Hands leadership over; returns the new leader.
+    /// Transfers Raft leadership, and returns the new leader.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION when no member can take the leadership over.
+    /// FAILED_PRECONDITION if no member can take over.
     pub async fn transfer(&self, by: &Principal, to: Option<NodeId>) -> Result<NodeId, Status> {
         self.require_leader()?;
         let outcome = self.consensus.transfer_leader(to).await;
@@ -324,8 +331,8 @@ impl NodeContext {
         ))
     }
 
-    /// Puts what was done, or refused, into the audit chain. A failure to do so is logged: the act
-    /// itself is in the log of Raft already.
+    /// Records a membership change, or its refusal, in the audit chain. A failure is only logged,
+    /// because the change itself is already in the Raft log.
     async fn audit_membership_change(
         &self,
         by: &Principal,
@@ -343,7 +350,7 @@ impl NodeContext {
         self.audit_action(by, Permission::MembersWrite, resource, what, outcome).await;
     }
 
-    /// Puts an act that no table holds into the audit chain.
+    /// Writes an audit record for an action that changes no table of the replicated state.
     pub async fn audit_action(
         &self,
         by: &Principal,
@@ -364,9 +371,11 @@ impl NodeContext {
         }
     }
 
-    /// Finds out that this node was removed, and says so. The cluster does not tell it: the entry
-    /// that removes a member is not sent to that member any more. So the node asks while nothing
-    /// new comes. It asks ever more rarely, because the cluster may only be idle.
+    /// Detects that this coordinator was removed, and then stops it from voting and marks it
+    /// unready.
+    ///
+    /// The entry that removes a member is not sent to that member, so the coordinator asks its
+    /// peers whenever no new entries arrive. It backs off, because the cluster may just be idle.
     pub async fn detect_removal(self: Arc<Self>) {
         let mut backoff = Backoff::new(REMOVAL_CHECK_INTERVAL, MAX_REMOVAL_QUERY_INTERVAL);
         let (mut ask_at, mut applied) = (Instant::now(), Revision(0));
@@ -386,7 +395,8 @@ impl NodeContext {
             }
             ask_at = Instant::now() + backoff.next_delay();
         }
-        // A removed node would ask for votes for ever, and its id is never used again.
+        // Otherwise a removed coordinator would campaign forever, although its id is never used
+        // again.
         self.consensus.set_votes_allowed(false);
         let why = format!("coordinator {} was removed from the cluster", self.node);
         tracing::error!(
@@ -397,8 +407,8 @@ impl NodeContext {
         self.health.set(MEMBERSHIP_READINESS_KEY, Some(&why));
     }
 
-    /// Whether another member says, after a round among a quorum, that this node is no member.
-    /// Silence proves nothing.
+    /// True if a peer confirms, after a quorum round, that this coordinator is no longer a member.
+    /// Unreachable peers prove nothing.
     async fn is_removed(&self, status: &ConsensusStatus) -> bool {
         for (node, member, _) in status.members.iter().filter(|(id, _, _)| *id != self.node) {
             let (tls, expect) = (self.tls.clone(), ExpectPeer::Node(*node));

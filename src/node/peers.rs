@@ -1,7 +1,8 @@
-//! Channels to the other nodes: one per node and lane, dialled when first used, over mTLS.
+//! The mTLS connections to the other coordinators: one per peer and connection class, opened on
+//! first use.
 //!
-//! A channel only ever speaks to the node it was made for: the dialer checks the certificate's node
-//! id, because an answer in another's name would be a false vote.
+//! Each connection verifies the coordinator id in the peer's certificate, because an answer in
+//! another coordinator's name would be a false vote.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -27,12 +28,14 @@ use crate::start::{
     incarnation_header,
 };
 
-/// Largest message among nodes.
+/// Maximum size of a message between coordinators.
 pub const MAX_MESSAGE_BYTES: usize = regent_rpc::limits::MAX_PEER_MESSAGE_BYTES;
-/// Flow-control window: a snapshot or a burst of entries must not wait for a round trip per 64 KiB.
+/// The HTTP/2 flow-control window. It is large so that a snapshot or a burst of entries does not
+/// need a round trip per 64 KiB.
 pub const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// What travels on a connection of its own, so that it cannot wait behind something bigger.
+/// A class of peer traffic. Each class has its own connection, so that small messages never queue
+/// behind large ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ConnectionClass {
     /// Votes, heartbeats, replication.
@@ -43,7 +46,8 @@ pub enum ConnectionClass {
     Bulk,
 }
 
-/// Channels to the other nodes.
+/// The connections to the other coordinators, and the identity headers that are sent with every
+/// call.
 pub struct PeerConnections {
     tls: Arc<Tls>,
     start: CoordinatorStart,
@@ -55,7 +59,7 @@ pub struct PeerConnections {
 }
 
 impl PeerConnections {
-    /// No channel yet; `start` is shown in every call.
+    /// Creates an empty set of connections. `start` identifies this process in every call.
     pub fn new(tls: Arc<Tls>, start: CoordinatorStart) -> Self {
         let (header, held, incarnation_header) =
             (start.header(), OnceLock::new(), ArcSwapOption::empty());
@@ -63,32 +67,33 @@ impl PeerConnections {
         Self { tls, start, header, held, incarnation_header, channels, heartbeats }
     }
 
-    /// This process's start.
+    /// Returns the disk id, boot counter and nonce of this process.
     pub fn start(&self) -> CoordinatorStart {
         self.start
     }
 
-    /// A request that shows this process's start and must be answered within `ttl`.
+    /// Builds a request with this process's identity headers and the timeout `ttl`.
     pub fn request<T>(&self, message: T, ttl: Duration) -> Request<T> {
         let mut request = self.stream_request(message);
         request.set_timeout(ttl);
         request
     }
 
-    /// A request for a stream, which has no deadline as a whole.
+    /// Builds a streaming request with this process's identity headers and no timeout.
     pub fn stream_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         self.add_identity_headers(request.metadata_mut());
         request
     }
 
-    /// What this node's disk held when it started; shown in every call from now on. Set once, before
-    /// the first call.
+    /// Sets the vote and log position that this coordinator's disk had at startup, which every
+    /// later call reports. It must be set once, before the first call.
     pub fn set_held(&self, held: DurablePosition) {
         let _ = self.held.set(disk_state_header(held));
     }
 
-    /// Shows this process's start, what its disk held, and the life of the cluster its state belongs to.
+    /// Adds headers with this process's start, its disk's content at startup, and its cluster
+    /// incarnation.
     pub fn add_identity_headers(&self, metadata: &mut MetadataMap) {
         metadata.insert(START_HEADER, self.header.clone());
         if let Some(held) = self.held.get() {
@@ -99,16 +104,16 @@ impl PeerConnections {
         }
     }
 
-    /// The state belongs to this life of the cluster from now on.
+    /// Sets the cluster incarnation that later calls report.
     pub fn set_incarnation(&self, life: Incarnation) {
         self.incarnation_header
             .store((life.counter > 0).then(|| Arc::new(incarnation_header(life))));
     }
 
-    /// The Raft service of node `to` at `address`.
+    /// Returns a Raft client for coordinator `to` at `address`. It connects at its first call.
     ///
     /// # Errors
-    /// [`BadAddress`]; nothing is dialled before the first call.
+    /// [`BadAddress`].
     pub fn raft(
         &self,
         to: NodeId,
@@ -120,10 +125,11 @@ impl PeerConnections {
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// The peer service of node `to` at `address`.
+    /// Returns a peer service client for coordinator `to` at `address`. It connects at its first
+    /// call.
     ///
     /// # Errors
-    /// [`BadAddress`]; nothing is dialled before the first call.
+    /// [`BadAddress`].
     pub fn peer(
         &self,
         to: NodeId,
@@ -132,7 +138,7 @@ impl PeerConnections {
         self.peer_on(to, address, ConnectionClass::Peer)
     }
 
-    /// The same over the connection of a lane.
+    /// Returns a peer service client that uses the connection of the given class.
     pub(crate) fn peer_on(
         &self,
         to: NodeId,
@@ -144,10 +150,11 @@ impl PeerConnections {
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// The cluster service of node `to` at `address`. It answers all callers, not only nodes.
+    /// Returns a client for the public cluster service of coordinator `to` at `address`. It
+    /// connects at its first call.
     ///
     /// # Errors
-    /// [`BadAddress`]; nothing is dialled before the first call.
+    /// [`BadAddress`].
     pub fn cluster(
         &self,
         to: NodeId,
@@ -156,7 +163,7 @@ impl PeerConnections {
         Ok(ClusterServiceClient::new(self.channel(to, address, ConnectionClass::Peer)?))
     }
 
-    /// The service for notifications of node `to` at `address`.
+    /// Returns a notification service client for coordinator `to` at `address`.
     pub(crate) fn notify(
         &self,
         to: NodeId,
@@ -165,7 +172,8 @@ impl PeerConnections {
         Ok(NotifyServiceClient::new(self.channel(to, address, ConnectionClass::Peer)?))
     }
 
-    /// The channel for a lane; made anew when the node's address changed.
+    /// Returns the cached channel for a peer and connection class. Creates a new one if there is
+    /// none, or the peer's address has changed.
     fn channel(
         &self,
         to: NodeId,
@@ -184,7 +192,8 @@ impl PeerConnections {
         Ok(channel)
     }
 
-    /// The stream of heartbeats to node `to` at `address`; `open` makes one where there is none.
+    /// Returns the heartbeat stream to coordinator `to` at `address`. Calls `open` if there is no
+    /// usable stream.
     pub fn heartbeats(&self, to: NodeId, address: &str, open: impl FnOnce() -> Mux) -> Mux {
         let mut heartbeats = self.heartbeats.lock();
         if let Some((known, stream)) = heartbeats.get(&to)
@@ -198,7 +207,7 @@ impl PeerConnections {
         stream
     }
 
-    /// Forgets nodes that are no longer members, so that their connections end.
+    /// Drops the connections to coordinators that are no longer members.
     pub fn retain_members(&self, members: impl Fn(NodeId) -> bool) {
         self.channels.lock().retain(|(node, _), _| members(*node));
         self.heartbeats.lock().retain(|node, _| members(*node));

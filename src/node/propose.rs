@@ -1,12 +1,12 @@
-//! Getting an entry into the log from any node: proposed here if this node leads, else handed to
-//! the leader.
+//! Writes an entry to the Raft log from any coordinator: the leader proposes it directly, and a
+//! follower forwards it to the leader.
 //!
-//! An entry that carries a request id may be sent twice: `apply` answers the second with the first
-//! one's reply. So when the leader changes while an answer is awaited, such an entry goes to the
-//! new leader at once; one without an id is never sent again after it may have arrived.
+//! An entry with a request id can safely be sent twice, because `apply` answers the duplicate with
+//! the first reply. If the leader changes while such an entry is pending, it is sent to the new
+//! leader at once. An entry without an id is never resent once it may have arrived.
 //!
-//! [`NodeContext::propose`] counts and times every entry but merged renewals, which are counted where
-//! they are merged.
+//! [`NodeContext::propose`] counts and times every entry except merged renewals, which are counted
+//! where they are merged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -35,12 +35,15 @@ use crate::leadership::Leadership;
 use crate::peers::PeerConnections;
 use crate::rpc::guard::AdmittedCaller;
 
-/// Leaders tried for one entry: the known one, the one it hints at, the one elected meanwhile.
+/// Number of leaders to try for one entry: the known leader, the one it redirects to, and one
+/// elected meanwhile.
 const MAX_TRIES: usize = 3;
-/// A node that has just been elected may refuse once more, so it is asked again after this time.
+/// Delay before retrying the same coordinator, because a newly elected leader may briefly still
+/// refuse.
 const SAME_LEADER_RETRY_DELAY: Duration = Duration::from_millis(40);
 
-/// Proposes entries; clones share everything.
+/// Proposes entries to the Raft log, forwarding them to the leader if necessary. Clones share all
+/// state.
 #[derive(Clone)]
 pub struct Proposer {
     consensus: Consensus,
@@ -48,21 +51,21 @@ pub struct Proposer {
     forwarder: Arc<Forwarder>,
     clock: Arc<dyn Clock>,
     disks: Arc<VoterDisks>,
-    /// The feature level, as it was read last.
+    /// The cluster's feature level when it was last read.
     cached_level: Arc<AtomicU32>,
 }
 
-/// What became of one try.
+/// The outcome of one attempt to propose an entry.
 enum ProposalAttempt {
     Answer(Result<Reply, Status>),
-    /// The node does not lead; it did not take the entry.
+    /// The coordinator is not the leader, and did not accept the entry.
     NotLeader(Option<Leader>),
     /// The entry may or may not have arrived.
     Lost(Status),
 }
 
 impl Proposer {
-    /// Proposes through `consensus`, forwards through `peers`.
+    /// Creates a proposer that proposes through `consensus`, and forwards through `peers`.
     pub fn new(
         consensus: Consensus,
         leadership: Leadership,
@@ -80,7 +83,8 @@ impl Proposer {
         }
     }
 
-    /// The level never falls. So at the highest level, no write waits for the state's lock.
+    /// Returns the cluster's feature level. The level never falls, so once it is the highest one,
+    /// the cached value is used without locking the state.
     fn level(&self) -> u32 {
         let known = self.cached_level.load(Ordering::Relaxed);
         if known >= FEATURE_LEVEL {
@@ -91,10 +95,10 @@ impl Proposer {
         level
     }
 
-    /// Proposes `command` in the name of `by`; answers when it was applied.
+    /// Proposes `command` on behalf of `by`, and returns the reply once it is applied.
     ///
     /// # Errors
-    /// Consensus errors as statuses. A rejection by the core is not an error here but a [`Reply`].
+    /// Consensus errors as statuses. A rejection by the state machine is returned as a [`Reply`].
     pub async fn propose_command(
         &self,
         by: Principal,
@@ -116,7 +120,7 @@ impl Proposer {
         self.propose_entry(entry.into(), request.is_some(), until).await
     }
 
-    /// Proposes an encoded entry. `again` says that it may be sent twice.
+    /// Proposes an encoded entry. `again` is true if the entry can safely be sent twice.
     ///
     /// # Errors
     /// Consensus errors as statuses.
@@ -126,7 +130,7 @@ impl Proposer {
         again: bool,
         until: Instant,
     ) -> Result<Reply, Status> {
-        // The way of most writes: this node leads, nothing to look up.
+        // Fast path for most writes: this coordinator is the leader.
         if self.leadership.is_leader() {
             match self.try_locally(entry.clone(), until).await {
                 ProposalAttempt::Answer(answer) => return answer,
@@ -136,7 +140,8 @@ impl Proposer {
         }
         let give_up = self.leadership.leader_wait_deadline(until);
         let mut leader = self.leadership.wait_for_leader(None, give_up).await?;
-        // An earlier try may take effect: no later refusal says that nothing was done.
+        // Once an attempt is lost it may still take effect, so report that instead of any later
+        // refusal.
         let mut lost = None;
         let mut last = None;
         let mut tries = 0;
@@ -173,10 +178,12 @@ impl Proposer {
         Err(lost.or(last).unwrap_or_else(|| status::not_leader(None, error_status::RETRY_AFTER)))
     }
 
-    /// Proposes on this node, which must lead; for entries that another node handed over.
+    /// Proposes an entry on this coordinator, without forwarding it. Used for entries that a
+    /// follower has forwarded.
     ///
     /// # Errors
-    /// Consensus errors as statuses, UNAVAILABLE with a hint when another node leads.
+    /// Consensus errors as statuses. UNAVAILABLE, with a hint, if another coordinator is the
+    /// leader.
     pub async fn propose_as_leader(&self, entry: Bytes, until: Instant) -> Result<Reply, Status> {
         self.disks.check_writable()?;
         let left = until.saturating_duration_since(Instant::now());
@@ -229,10 +236,11 @@ impl Proposer {
 }
 
 impl NodeContext {
-    /// Proposes `command` in the name of `by`; answers when it was applied.
+    /// Proposes `command` on behalf of `by`, updates the metrics, and returns the reply once it is
+    /// applied.
     ///
     /// # Errors
-    /// Consensus errors as statuses. A rejection by the core is not an error here but a [`Reply`].
+    /// Consensus errors as statuses. A rejection by the state machine is returned as a [`Reply`].
     pub async fn propose(
         &self,
         by: Principal,
@@ -250,7 +258,7 @@ impl NodeContext {
         outcome
     }
 
-    /// Proposes and turns a rejection into its status.
+    /// Proposes a command, and converts a rejection by the state machine to an error status.
     ///
     /// # Errors
     /// As [`NodeContext::propose`], and the status of the rejection.
@@ -267,10 +275,10 @@ impl NodeContext {
         }
     }
 
-    /// What a handler does with a caller's command; `id` as the caller sent it.
+    /// Proposes a command for an RPC caller. `id` is the request id as the caller sent it.
     ///
     /// # Errors
-    /// As [`NodeContext::propose_accepted`], and INVALID_ARGUMENT for an id that is none.
+    /// As [`NodeContext::propose_accepted`], and INVALID_ARGUMENT if the request id is invalid.
     pub async fn write(
         &self,
         caller: AdmittedCaller,
@@ -278,7 +286,7 @@ impl NodeContext {
         command: &StateCommand,
     ) -> Result<Reply, Status> {
         let id = request_id("request", id)?;
-        // What stays of `caller` is its place among the requests under way, until the answer is here.
+        // The rest of `caller` keeps its slot among the in-flight requests until the reply arrives.
         self.propose_accepted(caller.principal, id, command, caller.until).await
     }
 }

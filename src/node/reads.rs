@@ -1,10 +1,10 @@
-//! Linearizable reads on any node (S11): ask for a read index, wait until it is applied here, read
-//! the local state.
+//! Implements linearizable reads (S11) on any coordinator: get a read index from the leader, wait
+//! until it is applied here, and read the local state.
 //!
-//! One task runs the rounds, one after the other; every read that arrives before the next round is
-//! sent shares it, so a hundred readers cost one quorum round, not a hundred. A round's *sending*
-//! time is what counts for the age of the answer and for the believed-live clocks (C3): whatever
-//! was acknowledged before it is covered, and nothing later is claimed.
+//! One task runs the read index rounds sequentially. All reads that arrive before a round is sent
+//! share that round, so a hundred readers cost one quorum round. The state's age and the bounded
+//! staleness rule (C3) count from when a round was *sent*, because the round covers only writes
+//! that were acknowledged before then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,24 +33,26 @@ use crate::leadership::Leadership;
 use crate::peers::PeerConnections;
 use crate::routes::holds;
 
-/// Reads waiting for the next round; more are refused, as they would only wait longer.
+/// Maximum number of reads that wait for the next round. Further reads are refused, because they
+/// would only wait longer.
 const MAX_WAITING: usize = 16_384;
-/// Longest time one round may take before it is given up and the next one is sent.
+/// Timeout of one read index round, after which the next round is sent.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 type ReadWaiter = oneshot::Sender<Result<Revision, Status>>;
 
-/// The leader's read index, and the holds that it confirms (K9).
+/// The leader's read index, and the primaries whose failsafe mode it confirms under the failsafe
+/// write route rule (K9).
 type ReadIndexAnswer = (Revision, Vec<FailsafeConfirmation>);
 
-/// The last round that was answered.
+/// A completed read index round: when it was sent, and the index that it returned.
 #[derive(Clone, Copy, Debug)]
 struct CompletedReadRound {
     sent: ClockReading,
     read_index: Revision,
 }
 
-/// The read barrier of one node; clones share it.
+/// Lets reads wait until this coordinator's state is fresh enough. Clones share the same rounds.
 #[derive(Clone)]
 pub struct ReadBarrier {
     waiting: mpsc::Sender<ReadWaiter>,
@@ -62,7 +64,7 @@ pub struct ReadBarrier {
     metrics: Arc<Metrics>,
 }
 
-/// What the round task needs.
+/// The background task that runs the read index rounds.
 struct ReadIndexTask {
     consensus: Consensus,
     leadership: Leadership,
@@ -75,7 +77,8 @@ struct ReadIndexTask {
 }
 
 impl ReadBarrier {
-    /// Starts the round task; it ends when all clones are gone.
+    /// Starts the task that runs the read index rounds. It ends when all clones of the barrier are
+    /// dropped.
     pub fn start(
         consensus: Consensus,
         leadership: Leadership,
@@ -102,11 +105,11 @@ impl ReadBarrier {
         Self { waiting, last_round, consensus, state, clock, leadership, metrics }
     }
 
-    /// Waits until the local state is as fresh as asked. Returns the age in milliseconds that this
-    /// node can prove: 0 for a linearizable read.
+    /// Waits until the local state meets `freshness`. Returns the state's provable age in
+    /// milliseconds, which is 0 for a linearizable read.
     ///
     /// # Errors
-    /// UNAVAILABLE when no leader answers in time.
+    /// UNAVAILABLE if no leader answers in time.
     pub async fn wait_fresh(&self, freshness: Freshness, until: Instant) -> Result<u64, Status> {
         if let Freshness::MaxAgeMs(max_age_ms) = freshness
             && let Some(age_ms) = self.age_ms()
@@ -117,8 +120,8 @@ impl ReadBarrier {
         self.linearizable(until).await.map(|_| 0)
     }
 
-    /// The age of the local state that this node can prove: since the last answered round was
-    /// sent, if what it answered is applied here.
+    /// Returns the provable age of the local state, measured from when the last answered round was
+    /// sent. `None` if there is no such round, or its index is not applied here yet.
     pub fn age_ms(&self) -> Option<u64> {
         let round = (*self.last_round.lock())?;
         if self.state.read().revision() < round.read_index {
@@ -156,7 +159,7 @@ impl ReadBarrier {
                     ));
                 }
             };
-            // A read changes nothing: trying again is always right, within the caller's patience.
+            // A read has no side effects, so it can be retried until the deadline.
             if Instant::now() >= give_up {
                 return Err(refused);
             }
@@ -167,7 +170,7 @@ impl ReadBarrier {
     /// Waits until `index` is applied here.
     ///
     /// # Errors
-    /// DEADLINE_EXCEEDED when it is not in time.
+    /// DEADLINE_EXCEEDED if it is not applied by `until`.
     pub async fn wait_applied(&self, index: Revision, until: Instant) -> Result<Revision, Status> {
         if self.state.read().revision() >= index {
             return Ok(index);
@@ -202,7 +205,7 @@ impl ReadIndexTask {
                 read_index
             });
             for waiter in waiters.drain(..) {
-                // A reader that gave up has dropped its end.
+                // Sending fails if the reader has given up, which is harmless.
                 let _ = waiter.send(outcome.clone());
             }
         }

@@ -1,4 +1,5 @@
-//! Whether this node may take requests, as health checks are told, and whether it may go on at all.
+//! Background tasks that keep this coordinator's readiness up to date, and detect conditions under
+//! which it must stop.
 
 use std::time::Duration;
 
@@ -8,24 +9,26 @@ use crate::admission::AdmissionState;
 use crate::aligned_sleep;
 use crate::context::NodeContext;
 
-/// How often the node proves that it reaches a majority.
+/// Interval between checks that this coordinator can reach a majority.
 const MAJORITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A proof that takes longer has failed.
+/// A majority check that takes longer than this has failed.
 const MAJORITY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Failed proofs in a row that make the node unready. An election is over sooner.
+/// Number of consecutive failed majority checks that make the coordinator unready. A leader
+/// election takes less time.
 const MAX_FAILED_CHECKS: u32 = 3;
 
-/// What stands against readiness then.
+/// Key of the readiness reason that is set while no majority is reachable.
 const MAJORITY_REASON_KEY: &str = "majority";
 
 impl NodeContext {
-    /// Whether no majority has answered for some seconds. A leader that is still named then may be dead.
+    /// True if no majority has responded for several seconds. The last known leader may then be
+    /// dead.
     pub(crate) fn has_lost_majority(&self) -> bool {
         self.health.get().unready_reasons.contains_key(MAJORITY_REASON_KEY)
     }
 
-    /// Keeps the node unready while it reaches no majority. Knowing a leader is not enough: a follower goes
-    /// on naming one that died until another is elected.
+    /// Keeps the coordinator unready while it cannot reach a majority. Knowing a leader is not
+    /// enough, because a follower keeps reporting a dead leader until another is elected.
     pub(crate) async fn monitor_majority(&self) {
         let mut failed = 0_u32;
         loop {
@@ -38,14 +41,15 @@ impl NodeContext {
             );
             match proven {
                 Ok(_) => aligned_sleep::sleep_aligned(MAJORITY_CHECK_INTERVAL).await,
-                // Whole pauses, so that one election cannot fail all proofs.
+                // Sleep for the full interval, so that a single election cannot make all checks
+                // fail.
                 Err(_) => tokio::time::sleep(MAJORITY_CHECK_INTERVAL).await,
             }
         }
     }
 
-    /// Returns when this node must not go on, with the reason: consensus stopped for good, it is too
-    /// slow for the cluster, or an entry is beyond it.
+    /// Waits until this coordinator must stop, and returns the reason: Raft has stopped, the
+    /// configuration does not fit the cluster, or this release cannot apply a log entry.
     pub(crate) async fn watch_consensus(&self) -> String {
         let mut status = self.leadership.watch();
         loop {
@@ -71,7 +75,7 @@ impl NodeContext {
         }
     }
 
-    /// Keeps readiness and grpc.health.v1 current.
+    /// Keeps the readiness state and the `grpc.health.v1` service up to date.
     pub(crate) async fn report_health(&self, reporter: tonic_health::server::HealthReporter) {
         let mut standing = self.admission.watch_state();
         let mut status = self.leadership.watch();

@@ -1,9 +1,10 @@
-//! `regent recover-quorum`: one surviving node of a cluster whose majority is gone for good goes on alone.
+//! `regent recover-quorum`: turns one surviving coordinator into a new single-member cluster after
+//! the majority is permanently lost.
 //!
-//! A recovery breaks what consensus promises: entries that only the lost majority held are lost. So
-//! it first shows what would be kept. It refuses while an old voter still answers, unless each
-//! voter that answers is named. It also raises the incarnation. Then no epoch is ever granted
-//! twice, and the old majority, should it return, belongs to another life of the cluster.
+//! Entries that only the lost majority had are lost, so a dry run first shows what would be kept.
+//! Recovery is refused while an old member still responds, unless the operator lists that member.
+//! It also raises the cluster incarnation, so that no epoch is granted twice and the old majority,
+//! if it returns, counts as a different cluster.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,120 +24,123 @@ use crate::identity::{self, ProcessIdentityError, random_nonzero};
 use crate::restore::{grant_delay_ms, new_incarnation, outstanding_ttl_ms};
 use crate::run::{RunError, load_tls};
 
-/// How long an old voter has to answer its port.
+/// Timeout for connecting to an old member to check whether it still runs.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The node to recover, and what to override.
+/// Options of `regent recover-quorum`.
 #[derive(Clone, Debug)]
 pub struct RecoverOptions {
-    /// The survivor's configuration; the node must be stopped.
+    /// Configuration of the surviving coordinator, which must be stopped.
     pub config: NodeConfig,
-    /// Old voters that may still answer. An operator names them one by one, and knows the risk.
+    /// Old voters that may still be running. By listing a voter here, the operator accepts that
+    /// risk.
     pub although_reachable: Vec<NodeId>,
-    /// The highest incarnation counter heard of anywhere; 0: none.
+    /// Highest cluster incarnation counter seen anywhere, or 0 if none is known. The new counter
+    /// will be higher.
     pub above: u64,
-    /// The longest ttl that a lease of the old incarnation may have: nothing is granted while its
-    /// holder may believe in it. `None`: the longest that the survivor knows, at least a little.
+    /// Longest TTL that a lease of the old incarnation may have. Nothing is granted until such a
+    /// lease must have expired. `None` uses the longest TTL that the survivor knows, subject to a
+    /// minimum.
     pub hold: Option<Duration>,
-    /// The reason, for the audit chain.
+    /// Reason to record in the audit log.
     pub reason: String,
-    /// The principal that recovers, for the audit chain.
+    /// Identity to record in the audit log as having run the recovery.
     pub by: Principal,
-    /// Only say what would happen.
+    /// If true, only report what would happen.
     pub dry_run: bool,
 }
 
 /// What a recovery did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoverReport {
-    /// The survivor.
+    /// Id of the surviving coordinator.
     pub node: NodeId,
-    /// Last entry that is kept.
+    /// Revision of the last Raft log entry that is kept.
     pub last: Revision,
-    /// Last entry of which the survivor knows that it was committed; later ones may not have been.
+    /// Last revision that the survivor knows to be committed. Later entries may not have been
+    /// committed.
     pub committed: Revision,
     /// Members that are dropped, with their addresses; `true` for voters.
     pub dropped: Vec<(NodeId, String, bool)>,
-    /// Those of them that still answered.
+    /// Dropped members that still accepted a connection.
     pub reachable: Vec<NodeId>,
-    /// The incarnation so far.
+    /// Cluster incarnation before the recovery.
     pub from: Incarnation,
-    /// The new one.
+    /// Cluster incarnation after the recovery.
     pub to: Incarnation,
-    /// Sessions that become void.
+    /// Number of sessions that the recovery invalidates.
     pub sessions: usize,
-    /// The longest ttl among them, in milliseconds: a holder that cannot be reached may believe in
-    /// its lease for that long after the nodes that renewed it have stopped.
+    /// Longest TTL among the invalidated sessions. An unreachable lease holder may consider its
+    /// lease valid for this long after the old coordinators have stopped.
     pub longest_ttl_ms: u64,
     /// The ttl that the survivor waits out before it grants anything, in milliseconds.
     pub grants_held_ms: u64,
-    /// The longest ttl that a holder of the old incarnation may have, as far as is known, in
-    /// milliseconds. A shorter wait is a risk.
+    /// Longest known TTL that a lease of the old incarnation may have. Waiting less than this is
+    /// unsafe.
     pub outstanding_ttl_ms: u64,
-    /// Why the survivor was in quarantine. A recovery ends the quarantine: no node is left that the
-    /// survivor could contradict, and nothing is left of what it forgot.
+    /// Reason why the survivor was quarantined, if it was. Recovery ends the quarantine, because no
+    /// other coordinator remains that it could contradict.
     pub quarantined: Option<String>,
-    /// Services that become unadopted.
+    /// Services that become unadopted in the new cluster incarnation.
     pub services: Vec<String>,
-    /// Where the old log was put; empty in a dry run.
+    /// Directory to which the old Raft log was moved. Empty in a dry run.
     pub old_log_dir: PathBuf,
     /// Whether anything was written.
     pub written: bool,
 }
 
-/// Why nothing was recovered.
+/// Reasons why quorum recovery fails.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// Certificates.
+    /// The configured certificates cannot be used.
     #[error("cannot use the coordinator's configuration")]
     Config(#[from] RunError),
-    /// The data directory is in use or not this node's.
+    /// The data directory is in use or belongs to another coordinator.
     #[error("cannot use the data directory")]
     Identity(#[from] ProcessIdentityError),
-    /// There is nothing to recover.
+    /// The data directory contains no cluster data.
     #[error("{dir} contains no cluster data", dir = .0.display())]
     Nothing(PathBuf),
-    /// A recovery ended between its renames: the new log is complete, but does not have its name
-    /// yet.
+    /// An earlier recovery stopped between its two renames. The new Raft log is complete, but still
+    /// has its temporary name.
     #[error(
         "an earlier recovery was interrupted: {old} was moved away, and {fresh} is complete. To \
          finish the recovery, rename {fresh} to {old}; nothing else is needed",
         old = .old.display(), fresh = .fresh.display()
     )]
     Interrupted {
-        /// Where the log should be.
+        /// Path at which the Raft log belongs.
         old: PathBuf,
-        /// Where the new one waits.
+        /// Temporary path of the new Raft log.
         fresh: PathBuf,
     },
-    /// The node is no voter: it may lack what voters acknowledged.
+    /// This coordinator is not a voter, so it may lack entries that the voters acknowledged.
     #[error("coordinator {0} is not a voter in this cluster; run the recovery on a voter")]
     NotVoter(NodeId),
-    /// Old voters answer.
+    /// These members of the old cluster are still running.
     #[error(
         "coordinator {} is still running, so recovery is unsafe: if a majority of the old cluster \
          survives, both the old and the recovered cluster could promote primaries",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Reachable(Vec<NodeId>),
-    /// The log could not be read or written.
+    /// The Raft log could not be read or written.
     #[error("cannot read or write the Raft log")]
     Log(#[from] StartError),
     /// A directory could not be moved.
     #[error("cannot move {path}", path = .path.display())]
     Move {
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// Looks at the survivor and, unless `dry_run`, makes it a cluster of one.
+/// Inspects the surviving coordinator and, unless `dry_run` is set, makes it a single-member
+/// cluster.
 ///
 /// # Errors
-/// [`RecoverError`]; the old log is untouched, or still there under another name.
+/// After a [`RecoverError`], the old Raft log is either untouched or kept under another name.
 pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverError> {
     let config = &options.config;
     let dir = config.data_dir.clone();
@@ -179,7 +183,7 @@ pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverE
         let path = path.clone();
         move |source| RecoverError::Move { path, source }
     };
-    // Left over from a try that was interrupted before anything was exchanged.
+    // Remove what an earlier attempt left behind when it was interrupted before the renames.
     if fresh.exists() {
         std::fs::remove_dir_all(&fresh).map_err(moved(&fresh))?;
     }

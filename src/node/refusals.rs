@@ -1,8 +1,9 @@
-//! Attempts that were refused before they became commands, on their way into the audit chain (S14).
+//! Collects requests that were refused before they became commands, and writes them to the audit
+//! log, as the audit completeness rule (S14) requires.
 //!
-//! Records are coalesced and bounded. A caller that is refused a thousand times a second makes one
-//! record a second, with a count. Callers with a thousand different names make one "others" record
-//! for all names beyond the bound. An attacker must not be able to fill the log with refusals.
+//! Identical refusals are merged into one record per second, with a count. The number of distinct
+//! records is limited, and the excess is counted under "others", so that an attacker cannot fill
+//! the Raft log with refusals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +16,14 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 
-/// How often what was collected is put into the log.
+/// Interval at which collected refusals are written to the Raft log.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest text of a stranger that is kept.
+/// Maximum length of caller-supplied text in a refusal record.
 const MAX_CALLER_TEXT_BYTES: usize = 200;
-/// How long one record may take; it is kept and tried again after that.
+/// Timeout for committing one batch of refusals. After a timeout, the batch is kept for the next
+/// flush.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node without a quorum delays its stop by this much, if it has refusals to record.
+/// Longest time that a coordinator without a quorum delays its shutdown to record refusals.
 const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,16 +34,16 @@ struct RefusalKey {
     reason: String,
 }
 
-/// Refused attempts not yet in the log.
+/// Refused requests that are not yet in the Raft log.
 #[derive(Default)]
 pub struct RefusalBuffer {
     counts: Mutex<BTreeMap<RefusalKey, u32>>,
-    /// Held during a flush, so that the last flush of a node waits for the one before it.
+    /// Held during a flush, so that the final flush at shutdown waits for the previous one.
     flushing: tokio::sync::Mutex<()>,
 }
 
 impl RefusalBuffer {
-    /// Notes one attempt.
+    /// Counts one refused request.
     pub fn note(&self, by: &str, verb: Permission, resource: &str, reason: &str) {
         let kind = RefusalKey {
             by: sanitize(by),
@@ -54,7 +56,7 @@ impl RefusalBuffer {
 
     fn add(&self, kind: RefusalKey, count: u32) {
         let mut kinds = self.counts.lock();
-        // One place is kept for "others", so that no attempt goes uncounted.
+        // One slot is reserved for "others", so that every refusal is counted.
         let full = kinds.len() >= MAX_REFUSALS_PER_ENTRY - 1;
         let kind = if full && !kinds.contains_key(&kind) {
             RefusalKey {
@@ -66,8 +68,8 @@ impl RefusalBuffer {
         } else {
             kind
         };
-        // Records of "others" differ by verb at most. Beyond the bound they share the first of
-        // them.
+        // The "others" records differ only by verb. Once the limit is reached, all verbs share the
+        // first such record.
         let key = match kinds.len() < MAX_REFUSALS_PER_ENTRY || kinds.contains_key(&kind) {
             true => kind,
             false => match kinds.keys().find(|k| k.by == "(others)") {
@@ -79,7 +81,7 @@ impl RefusalBuffer {
         *total = total.saturating_add(count);
     }
 
-    /// Everything noted since the last call.
+    /// Removes and returns all collected refusals.
     fn take(&self) -> Vec<RefusedAttempt> {
         let kinds = std::mem::take(&mut *self.counts.lock());
         kinds
@@ -102,7 +104,8 @@ impl RefusalBuffer {
         }
     }
 
-    /// Puts what was noted into the log. What could not be committed is kept for the next time.
+    /// Writes the collected refusals to the Raft log. Refusals that could not be committed are kept
+    /// for the next flush.
     pub async fn flush(&self, context: &NodeContext, by: &Principal) {
         let _flushing = self.flushing.lock().await;
         let refusals = self.take();
@@ -122,7 +125,7 @@ impl RefusalBuffer {
         }
     }
 
-    /// The last flush of a node that stops in order.
+    /// Flushes one last time during a graceful shutdown.
     pub(crate) async fn flush_last(&self, context: &NodeContext) {
         let by = Principal::new(AccessRole::Node, context.node.to_string());
         let flushed = tokio::time::timeout(LAST_FLUSH_TIMEOUT, self.flush(context, &by)).await;
@@ -135,7 +138,8 @@ impl RefusalBuffer {
     }
 }
 
-/// At most [`MAX_WORDS_BYTES`] of a stranger's text, without anything that could forge a line.
+/// Truncates caller-supplied text to [`MAX_CALLER_TEXT_BYTES`], and replaces control characters so
+/// that the text cannot forge a log line.
 fn sanitize(text: &str) -> String {
     let clean = text.chars().map(|c| if c.is_control() { '?' } else { c });
     let mut out = String::new();

@@ -1,4 +1,5 @@
-//! Renewals between this node, the leader and the log: the way the [`crate::sessions`] batches take.
+//! Carries the lease renewal batches of [`crate::sessions`] from this coordinator to the Raft
+//! leader, and from there into the Raft log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +21,12 @@ use crate::leadership::Leadership;
 use crate::peers::PeerConnections;
 use crate::sessions::{EntryProposer, RenewError, RenewalMerger, RenewalSink};
 
-/// Proposes merged renewals on this node.
+/// Proposes merged lease renewals as Raft log entries while this coordinator leads.
 pub struct RenewalProposer {
-    /// Raft.
     pub consensus: regent_raft::Consensus,
-    /// For the entry's wall time.
+    /// Supplies the wall time of each entry.
     pub clock: Arc<dyn Clock>,
-    /// For what every member can read.
+    /// Supplies the cluster's feature level, which selects an encoding that every member can read.
     pub state: Arc<RwLock<ReplicatedState>>,
 }
 
@@ -59,17 +59,17 @@ impl EntryProposer for RenewalProposer {
     }
 }
 
-/// Takes a node's batch to the leader.
+/// Forwards a coordinator's batch of lease renewals to the Raft leader.
 pub struct RenewalForwarder {
-    /// Where the leader is.
+    /// Tracks which coordinator is the leader.
     pub leadership: Leadership,
-    /// Channels to it.
+    /// Connections to the other coordinators.
     pub peers: Arc<PeerConnections>,
-    /// For when it is this node.
+    /// Receives the batch directly when this coordinator is the leader.
     pub merger: RenewalMerger,
 }
 
-/// An empty list takes no bytes.
+/// Encodes a list with postcard, or returns no bytes if the list is empty.
 fn encode_list(list: &[impl serde::Serialize]) -> Vec<u8> {
     match list.is_empty() {
         true => Vec::new(),

@@ -1,10 +1,11 @@
-//! `regent restore-state`: a backup becomes the first node of a new cluster, in an empty directory.
+//! `regent restore-state`: creates the first coordinator of a new cluster from a backup, in an
+//! empty directory.
 //!
-//! The new cluster is another life of the old one: its incarnation is higher and its random id new,
-//! so every epoch it grants is above every one before, every session and lease of before is void,
-//! and two restores of one backup are two clusters (S3). The node gets an id that the old cluster
-//! never gave out: if old nodes still run, no certificate lets them and this one take each other for
-//! members.
+//! The new cluster has a higher incarnation counter and a new random id. Its epochs are therefore
+//! higher than all earlier ones, as the monotonic epoch rule (S3) requires, all old sessions and
+//! leases are invalid, and two restores of one backup are different clusters. The coordinator must
+//! use an id that the old cluster never assigned, so that old coordinators that still run cannot
+//! mistake it for a member.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -29,27 +30,28 @@ use crate::config::NodeConfig;
 use crate::history::HistoryImport;
 use crate::identity::{self, ProcessIdentityError, random_nonzero};
 
-/// What to restore, and as what.
+/// Options of `regent restore-state`.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
     /// The file that `regent backup-state` wrote.
     pub backup: PathBuf,
-    /// The first node of the new cluster; its data directory must be empty or not there.
+    /// Configuration of the new cluster's first coordinator. Its data directory must be empty or
+    /// absent.
     pub config: NodeConfig,
-    /// The highest incarnation counter heard of anywhere since the backup; 0: none.
+    /// Highest cluster incarnation counter seen anywhere since the backup, or 0 if none is known.
     pub above: u64,
-    /// The longest ttl that a lease of the old incarnation may have: nothing is granted while its
-    /// holder may believe in it. `None`: the longest that the backup knows, at least a little.
+    /// Longest TTL that a lease of the old incarnation may have. Nothing is granted until such a
+    /// lease must have expired. `None` uses the longest TTL in the backup, subject to a minimum.
     pub hold: Option<Duration>,
-    /// The reason, for the audit chain.
+    /// Reason to record in the audit log.
     pub reason: String,
-    /// The principal that restores, for the audit chain.
+    /// Identity to record in the audit log as having run the restore.
     pub by: Principal,
-    /// Only say what would happen.
+    /// If true, only report what would happen.
     pub dry_run: bool,
 }
 
-/// The parts of a backup that a restore takes.
+/// Selects which parts of a backup are restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreScope {
     /// The state and all audit records.
@@ -61,29 +63,28 @@ pub enum RestoreScope {
 /// What a restore did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreReport {
-    /// The cluster's name.
     pub cluster: String,
-    /// Up to which revision the backup goes.
+    /// Last revision that the backup contains.
     pub revision: Revision,
-    /// The incarnation of the backup.
+    /// Cluster incarnation of the backup.
     pub from: Incarnation,
-    /// The new incarnation.
+    /// Cluster incarnation after the restore.
     pub to: Incarnation,
-    /// The node that begins the new cluster.
+    /// Id of the new cluster's first coordinator.
     pub node: NodeId,
-    /// Services that become unadopted.
+    /// Services that become unadopted in the new cluster incarnation.
     pub services: Vec<String>,
-    /// Sessions that are void, and with them their leases.
+    /// Number of sessions that the restore invalidates, together with their leases.
     pub sessions: usize,
-    /// The longest ttl among them, in milliseconds: a holder that cannot be reached may believe in
-    /// its lease for that long after the nodes that renewed it have stopped.
+    /// Longest TTL among the invalidated sessions. An unreachable lease holder may consider its
+    /// lease valid for this long after the old coordinators have stopped.
     pub longest_ttl_ms: u64,
-    /// So long a ttl the new cluster waits out before it grants anything, in milliseconds.
+    /// The lease TTL that the new cluster waits out before it grants anything.
     pub grants_held_ms: u64,
-    /// How long a ttl a holder of before may have, as far as is known, in milliseconds: a shorter wait
-    /// is a risk.
+    /// Longest known TTL that a lease of the old incarnation may have. Waiting less than this is
+    /// unsafe.
     pub outstanding_ttl_ms: u64,
-    /// Elections whose holder is void.
+    /// Number of client elections whose holder loses its lease.
     pub held_elections: usize,
     /// The audit records that the new cluster has.
     pub audit: AuditCoverage,
@@ -91,62 +92,56 @@ pub struct RestoreReport {
     pub written: bool,
 }
 
-/// Why nothing was restored.
+/// Reasons why restoring a backup fails.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The backup cannot be read.
     #[error("cannot read the backup {path}", path = .path.display())]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The backup is not one, or is damaged.
+    /// The file is damaged or is not a backup.
     #[error("{path} is damaged, or is not a Regent backup", path = .path.display())]
     Damaged {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: SnapshotError,
     },
     /// The state is intact, but the older audit records are not.
     #[error("the hash chain of the audit log in {path} is broken", path = .path.display())]
     DamagedChain {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: ChainError,
     },
     /// The audit records could not be stored. The data directory is empty again.
     #[error("cannot write the audit log")]
     History(#[source] io::Error),
-    /// The backup is of another cluster.
+    /// The backup belongs to another cluster.
     #[error(
         "the backup is of cluster {found:?}, but the configuration is for cluster {configured:?}"
     )]
     OtherCluster {
-        /// Whose it is.
+        /// Cluster name in the backup.
         found: String,
-        /// What was configured.
+        /// Cluster name in the configuration.
         configured: String,
     },
-    /// The node id was given out before.
+    /// The old cluster already assigned this coordinator id.
     #[error(
         "coordinator id {node} was already used in the old cluster; set node_id to {lowest_unused} or \
          higher and issue a certificate for that id, so that old coordinators cannot mistake the \
          new one for one of their own"
     )]
     UsedId {
-        /// What was configured.
+        /// The configured coordinator id.
         node: NodeId,
-        /// What would do.
+        /// Lowest coordinator id that was never assigned.
         lowest_unused: u64,
     },
-    /// The directory is in use or holds something.
+    /// The data directory is not empty.
     #[error(
         "{dir} is not empty; restore into an empty directory (files left by an interrupted \
          restore can be deleted)",
@@ -156,25 +151,26 @@ pub enum RestoreError {
     /// The directory could not be locked.
     #[error("cannot use the data directory")]
     Identity(#[from] ProcessIdentityError),
-    /// Identity, snapshot or log could not be written.
+    /// The identity file, the snapshot or the Raft log could not be written.
     #[error("writing the restored state failed")]
     Write(#[from] BootstrapError),
 }
 
-/// Checks the backup and, unless `dry_run`, writes the first node of the new cluster.
+/// Checks the backup and, unless `dry_run` is set, writes the data directory of the new cluster's
+/// first coordinator.
 ///
 /// # Errors
-/// [`RestoreError`]; a directory that was begun must be removed.
+/// After a [`RestoreError`], a partly written directory must be removed.
 pub async fn restore(options: &RestoreOptions) -> Result<RestoreReport, RestoreError> {
     let path = options.backup.clone();
     let file = File::open(&path).map_err(|source| RestoreError::Read { path, source })?;
     restore_from(options, file, RestoreScope::All).await
 }
 
-/// The same for a backup that the caller has read, and perhaps decrypted.
+/// Like [`restore`], for a backup that the caller has already read and, if necessary, decrypted.
 ///
 /// # Errors
-/// As [`restore`].
+/// Same as [`restore`].
 pub async fn restore_bytes(
     options: &RestoreOptions,
     bytes: &[u8],
@@ -182,10 +178,10 @@ pub async fn restore_bytes(
     restore_from(options, bytes, RestoreScope::All).await
 }
 
-/// The same for a stream, which is read once. Reads and writes block the calling thread.
+/// Like [`restore`], for a stream that is read once. Reads and writes block the calling thread.
 ///
 /// # Errors
-/// As [`restore`].
+/// Same as [`restore`].
 pub async fn restore_from(
     options: &RestoreOptions,
     backup: impl Read,
@@ -211,7 +207,8 @@ pub async fn restore_from(
         return Err(RestoreError::NotEmpty(dir.clone()));
     }
     let own = disk::DiskIdentity::new(&config.cluster, config.node_id, random_nonzero());
-    // No node starts on this identity, so none starts on the history of an interrupted restore.
+    // A coordinator refuses to start with this unfinished identity, so it never uses the audit
+    // history of an interrupted restore.
     let making = disk::DiskIdentity { log: disk::LogCreationState::Making, ..own.clone() };
     disk::write_identity(&RealDisk, dir, &making).map_err(BootstrapError::from)?;
     report.audit = write_history(config, state.audit(), older).map_err(|error| {
@@ -246,7 +243,9 @@ enum ImportError {
     Store(#[from] io::Error),
 }
 
-/// Stores the window too: the restore's own records push its oldest ones out before the node starts.
+/// Imports the backup's audit records into the local store. This includes the records in the
+/// replicated window, because the restore's own records push the oldest ones out before the
+/// coordinator starts.
 fn write_history(
     config: &NodeConfig,
     window: &AuditLog,
@@ -272,7 +271,8 @@ fn remove_partial_restore(config: &NodeConfig) {
     }
 }
 
-/// Checks that the node of `options` may begin a new cluster from `state`.
+/// Checks that the configured coordinator may start a new cluster from `state`, and reports what
+/// the restore would do.
 fn plan(options: &RestoreOptions, state: &ReplicatedState) -> Result<RestoreReport, RestoreError> {
     let config = &options.config;
     let row = state.cluster();
@@ -310,7 +310,7 @@ fn plan(options: &RestoreOptions, state: &ReplicatedState) -> Result<RestoreRepo
     })
 }
 
-/// How `config`'s node goes on alone.
+/// Describes the new cluster incarnation, in which the configured coordinator is the only member.
 pub(crate) fn new_incarnation(
     config: &NodeConfig,
     incarnation: Incarnation,
@@ -352,18 +352,19 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// How long a ttl the new life waits out: what the operator says, else what the state knows.
+/// Returns the lease TTL that the new incarnation waits out: the operator's value if given,
+/// otherwise one derived from the state.
 pub(crate) fn grant_delay_ms(state: &ReplicatedState, requested: Option<Duration>) -> u64 {
     requested.map_or_else(|| state.restore_grant_delay_ms(), millis)
 }
 
-/// How long a ttl a holder of before may have, as far as the state knows: of its own life, or of the
-/// one before that it was still waiting for.
+/// Returns the longest TTL that an old lease may have, including leases of an earlier incarnation
+/// that the state was still waiting out.
 pub(crate) fn outstanding_ttl_ms(state: &ReplicatedState) -> u64 {
     state.longest_ttl_ms().max(state.grant_delay_ms())
 }
 
-/// Whether nothing of a node is in `dir`.
+/// True if `dir` is empty or does not exist.
 fn is_empty(dir: &Path) -> bool {
     match fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),

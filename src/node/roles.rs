@@ -1,8 +1,9 @@
-//! The leader's duty for roles: looks at state and hot facts, proposes what the core decides.
+//! The Raft leader's reconcile loop for failovers and switchovers: it passes the replicated state
+//! and the agents' reports to the decision logic, and proposes the resulting commands.
 //!
-//! It must never keep anything that matters: what it proposes is judged by `apply` again, and a new
-//! leader decides anew from the same rows. The proposals of one service go one after the other, those
-//! of different services side by side, so that one that waits for a quorum holds up no other service.
+//! The loop keeps no essential state, because `apply` validates each proposal again and a new
+//! leader decides from the same rows. Proposals are sequential within a service and concurrent
+//! across services, so that one slow proposal delays no other service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,17 +21,18 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::context::NodeContext;
 
-/// Between two looks unless all services rest: time alone decides some things (a silence, a deadline).
+/// Interval between reconcile passes unless all services are idle. Passes run on a timer because
+/// timeouts and deadlines need no event.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(20);
-/// A service whose proposal was rejected or lost rests for this long: the same one again would fare
-/// no better, and must not fill the log.
+/// Delay after a service's proposal was rejected or lost. An immediate retry would fail too, and
+/// would fill the Raft log.
 const PROPOSAL_BACKOFF: Duration = Duration::from_millis(100);
-/// With more services than this, the leader pauses after each look.
+/// With more services than this, the leader pauses after each reconcile pass.
 const LARGE_FLEET_SERVICES: usize = 50;
-/// How often a leader that has not caught up tries again.
+/// Retry interval for a leader that has not yet caught up with the Raft log.
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Proposals under way, by service.
+/// Tracks the services that have proposals in flight or are backing off after a failed one.
 #[derive(Default)]
 struct PendingProposals {
     work: FuturesUnordered<BoxFuture<'static, (ServiceName, bool)>>,
@@ -45,7 +47,7 @@ impl PendingProposals {
         !self.busy.contains(service) && !self.backoff_until.contains_key(service)
     }
 
-    /// Drives the proposals for this long.
+    /// Polls the pending proposals for the given time.
     async fn poll_for(&mut self, time: Duration) {
         let until = Instant::now() + time;
         while let Ok(Some((service, succeeded))) = timeout_at(until, self.work.next()).await {
@@ -54,7 +56,8 @@ impl PendingProposals {
         tokio::time::sleep_until(until).await;
     }
 
-    /// A service's proposals are done; whether all took effect.
+    /// Records that a service's proposals have finished. The service backs off unless all of them
+    /// took effect.
     fn record_finished(&mut self, service: ServiceName, succeeded: bool) {
         self.busy.remove(&service);
         if !succeeded {
@@ -64,7 +67,7 @@ impl PendingProposals {
 }
 
 impl NodeContext {
-    /// Runs the duty until the node stops.
+    /// Runs the reconcile loop whenever this coordinator leads, until it stops.
     pub async fn lead_roles_forever(self: Arc<Self>) {
         let hooks = &self.config.hooks;
         let mut roles =
@@ -72,7 +75,8 @@ impl NodeContext {
         loop {
             self.observations.close();
             self.role_reports.clear();
-            // Told that it does not lead, the decider forgets what it remembered.
+            // A pass without a term tells the decision logic that it does not lead, which clears
+            // its memory.
             self.reconcile_roles(&mut roles, None);
             self.leadership.wait_for_term_change(None).await;
             let term = self.leadership.status().term;
@@ -95,15 +99,16 @@ impl NodeContext {
     async fn lead_roles(self: Arc<Self>, term: u64, roles: &mut RoleDecider) {
         let (mut pending, mut was_idle) = (PendingProposals::default(), false);
         loop {
-            // No agent of any service was ever started: nothing can be due.
+            // If no agent of any service has ever started, there is nothing to decide.
             let count = self.state.read().roles().len();
             let idle = count == 0 && pending.busy.is_empty();
-            // The last service may have gone since the last look.
+            // Run one more pass on becoming idle, because the last service may just have been
+            // removed.
             if !std::mem::replace(&mut was_idle, idle) || !idle {
                 let began = Instant::now();
                 let commands = self.reconcile_roles(roles, Some(term));
                 self.start_proposals(&mut pending, commands);
-                // When hundreds of services change, each look must serve many of their events.
+                // When hundreds of services change, pause so that each pass handles many events.
                 if count > LARGE_FLEET_SERVICES {
                     pending.poll_for(RECONCILE_INTERVAL.min(4 * began.elapsed())).await;
                 }
@@ -118,11 +123,12 @@ impl NodeContext {
         }
     }
 
-    /// One look. What the decider says is logged once, and kept for `regent explain`.
+    /// Runs one reconcile pass and returns the commands to propose. Each explanation is logged once
+    /// and kept for `regent explain`.
     fn reconcile_roles(&self, roles: &mut RoleDecider, term: Option<u64>) -> Vec<StateCommand> {
         let wall = self.clock.wall();
         let decision = {
-            // The state is locked before the facts, as everywhere.
+            // Lock order, as everywhere: first the state, then the observations.
             let state = self.state.read();
             let facts = self.observations.facts();
             let (skew, now) = (self.comparison.skew(), self.clock.now());
@@ -163,7 +169,7 @@ impl NodeContext {
             by_service.entry(service).or_default().push(command);
         }
         for (service, commands) in by_service {
-            // What is left out is decided again once this service's turn has come.
+            // Skipped commands are decided again once this service is free.
             if !pending.is_free(&service) {
                 continue;
             }
@@ -176,8 +182,8 @@ impl NodeContext {
         }
     }
 
-    /// Proposes one after the other; stops at the first that does not take effect, because what
-    /// follows was decided in the belief that it does.
+    /// Proposes the commands in order, and returns true if all took effect. It stops at the first
+    /// failure, because later commands depend on earlier ones.
     async fn propose_role(
         self: &Arc<Self>,
         service: &ServiceName,

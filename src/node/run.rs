@@ -1,12 +1,12 @@
-//! Starting and stopping a node, in the order that safety asks for.
+//! Starts and stops a coordinator in a safe order.
 //!
 //! ```text
-//! identity (boot counter fsynced) → consensus, votes not allowed → ports → hello to the others
-//!   → votes allowed → the first node begins the cluster → this start is in the log → ready
+//! identity (boot counter fsynced) → Raft with voting disabled → ports → hello to the peers
+//!   → voting enabled → bootstrap (first coordinator only) → start recorded in the Raft log → ready
 //! ```
-//! A node that has not been admitted answers and replicates, but neither votes nor campaigns.
-//! Stopping goes the other way: leadership is handed over while everything still works, then
-//! nothing new is begun, what is under way is finished, and only then the log is closed.
+//! Until its peers have admitted it, a coordinator serves and replicates, but neither votes nor
+//! campaigns. Shutdown reverses the order: it transfers leadership, rejects new requests, finishes
+//! open requests, and then closes the Raft log.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -62,59 +62,58 @@ use crate::transport::GrpcTransport;
 use crate::volume;
 use crate::watch::{WatchHub, WatchHubConfig};
 
-/// Longest time for handing leadership over when stopping.
+/// Timeout for transferring Raft leadership at shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time for requests under way to finish when stopping.
+/// Time that open requests get to finish at shutdown.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that stay open after that (streams of nodes and watchers) are cut.
+/// Connections that are still open this long after the servers stop, such as peer and watch
+/// streams, are closed.
 const CONNECTION_CLOSE_GRACE: Duration = Duration::from_millis(200);
 
-/// Why a node did not start, or stopped by itself.
+/// Reasons why a coordinator fails to start, or stops by itself.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The configuration.
+    /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
-    /// Certificates.
+    /// The certificates cannot be loaded.
     #[error("cannot load the certificates")]
     Tls(#[from] TlsError),
-    /// The certificate is not this node's.
+    /// The certificate belongs to another identity.
     #[error(
         "the certificate belongs to {found}, but coordinator {node} needs \
          spiffe://{trust}/node/{node}; issue one with `regent pki issue node {node}`"
     )]
     WrongCertificate {
-        /// The identity that the certificate names.
+        /// The identity in the certificate.
         found: String,
-        /// This node.
+        /// The configured coordinator id.
         node: NodeId,
-        /// The trust domain.
+        /// The configured trust domain.
         trust: String,
     },
-    /// The data directory.
+    /// The data directory cannot be used.
     #[error("cannot use the data directory")]
     Identity(#[from] ProcessIdentityError),
-    /// A port.
+    /// A port cannot be opened.
     #[error("cannot listen on {address}")]
     Listen {
-        /// Where.
         address: String,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// The HTTP port would answer in plaintext to others than this machine.
+    /// The HTTP port would serve plaintext on an address other than loopback.
     #[error(transparent)]
     Plaintext(#[from] PlaintextExposed),
-    /// Consensus did not start.
+    /// Raft did not start.
     #[error("Raft could not be started")]
     Consensus(#[from] StartError),
-    /// The node found out that it must not go on.
+    /// The coordinator detected a condition under which it must stop.
     #[error("this coordinator stopped: {0}")]
     Fatal(String),
 }
 
-/// A running node.
+/// A running coordinator.
 pub struct RunningCoordinator {
     context: Arc<NodeContext>,
     grpc: SocketAddr,
@@ -127,10 +126,10 @@ pub struct RunningCoordinator {
     _identity: ProcessIdentity,
 }
 
-/// Runs a node until `shutdown` completes, then drains it.
+/// Runs a coordinator until `shutdown` completes, then stops it gracefully.
 ///
 /// # Errors
-/// [`RunError`] when it could not start, or had to stop by itself.
+/// Returns [`RunError`] if the coordinator could not start, or had to stop by itself.
 pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
     let mut node = RunningCoordinator::start(config).await?;
     regent_rpc::notify::ready();
@@ -147,11 +146,11 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
 }
 
 impl RunningCoordinator {
-    /// Starts a node on the ports of its configuration. Returns once it serves; it may still be
-    /// without a leader ([`Node::ready`] waits for that).
+    /// Starts a coordinator on its configured ports. Returns once it serves, possibly before a
+    /// leader is known; [`RunningCoordinator::ready`] waits for that.
     ///
     /// # Errors
-    /// [`RunError`] says what is missing.
+    /// Returns [`RunError`] if a startup step fails.
     pub async fn start(config: NodeConfig) -> Result<Self, RunError> {
         config.check()?;
         let grpc = listen(&config.listen.grpc).await?;
@@ -159,16 +158,17 @@ impl RunningCoordinator {
         Self::start_on(config, grpc, http).await
     }
 
-    /// Starts a node on ports that are open already.
+    /// Starts a coordinator on listeners that are already open.
     ///
     /// # Errors
-    /// [`RunError`] says what is missing.
+    /// Returns [`RunError`] if a startup step fails.
     pub fn start_on(
         config: NodeConfig,
         grpc: TcpListener,
         http: TcpListener,
     ) -> BoxFuture<'static, Result<Self, RunError>> {
-        // With the box, this crate compiles the node. An `async fn` is compiled in the crate that awaits it.
+        // Boxing compiles the future in this crate. An `async fn` would be compiled in every crate
+        // that awaits it.
         Box::pin(Self::begin_serving(config, grpc, http))
     }
 
@@ -193,7 +193,7 @@ impl RunningCoordinator {
         if let Some(why) = quarantined {
             context.admission.quarantine_self(why);
         }
-        // Votes are not allowed yet; see `come_up`.
+        // Voting is still disabled here; `come_up` enables it.
         identity.mark_log_created()?;
         let (grpc_addr, http_addr) = (local_address(&grpc)?, local_address(&http)?);
         let (stop, stopped) = watch::channel(false);
@@ -249,30 +249,28 @@ impl RunningCoordinator {
         })
     }
 
-    /// Where its gRPC port is.
     pub fn grpc_addr(&self) -> SocketAddr {
         self.grpc
     }
 
-    /// Where its HTTP port is.
     pub fn http_addr(&self) -> SocketAddr {
         self.http
     }
 
-    /// Where it answers DNS, if it was told to.
+    /// Returns the address of the DNS server, or `None` if none is configured.
     pub fn dns_addr(&self) -> Option<SocketAddr> {
         self.dns
     }
 
-    /// Its parts; for tests.
+    /// Returns the coordinator's components, for tests.
     pub fn context(&self) -> &Arc<NodeContext> {
         &self.context
     }
 
-    /// Waits until the node is ready for requests; what stood against it otherwise.
+    /// Waits until the coordinator is ready for requests.
     ///
     /// # Errors
-    /// The reasons, one a line, when it was not ready within `patience`.
+    /// Returns the reasons, one per line, if it is not ready in time.
     pub async fn ready(&self, patience: Duration) -> Result<(), String> {
         let until = Instant::now() + patience;
         loop {
@@ -287,7 +285,7 @@ impl RunningCoordinator {
         }
     }
 
-    /// Waits until the node finds that it must not go on, and says why.
+    /// Waits for a fatal error, and returns its description.
     pub async fn failed(&mut self) -> String {
         match self.fatal.wait_for(Option::is_some).await {
             Ok(why) => why.clone().unwrap_or_default(),
@@ -295,7 +293,7 @@ impl RunningCoordinator {
         }
     }
 
-    /// Stops in order: leadership first, then requests, then the log.
+    /// Stops gracefully: transfers leadership, finishes open requests, and closes the Raft log.
     pub async fn drain(self) {
         let context = self.context.clone();
         tracing::info!(
@@ -326,7 +324,7 @@ impl RunningCoordinator {
         tracing::info!("stopped");
     }
 
-    /// Stops at once, as far as the log allows; nothing is handed over.
+    /// Stops as soon as the Raft log can be closed, without transferring leadership.
     pub async fn kill(self) {
         self.stop_tasks(Duration::ZERO).await;
     }
@@ -334,10 +332,11 @@ impl RunningCoordinator {
     async fn stop_tasks(mut self, grace: Duration) {
         self.context.background_tasks.mark_stopping();
         self.stop.send_replace(true);
-        // Streams of nodes and watchers never end by themselves.
+        // Peer and watch streams never end by themselves.
         let _ = tokio::time::timeout(grace, &mut self.server).await;
         self.server.abort();
-        // It closes its port itself; cut off, it would leave the listener to a task of its own.
+        // Let the HTTP server close its own port. If it were aborted, its accept task would keep
+        // the listener open.
         let _ = tokio::time::timeout(CONNECTION_CLOSE_GRACE, &mut self.http_server).await;
         self.http_server.abort();
         self.context.background_tasks.abort();
@@ -358,7 +357,7 @@ fn local_address(listener: &TcpListener) -> Result<SocketAddr, RunError> {
         .map_err(|source| RunError::Listen { address: "an open port".into(), source })
 }
 
-/// Opens the Sentinel port, if `config` names one.
+/// Opens the Redis Sentinel port, if one is configured.
 async fn open_sentinel(config: &NodeConfig) -> Result<Option<TcpListener>, RunError> {
     let Some(table) = &config.sentinel else { return Ok(None) };
     let failed =
@@ -366,10 +365,10 @@ async fn open_sentinel(config: &NodeConfig) -> Result<Option<TcpListener>, RunEr
     TcpListener::bind(table.listen).await.map(Some).map_err(failed)
 }
 
-/// Reads the certificates and makes sure that they are this node's.
+/// Loads the certificates and checks that they belong to this coordinator.
 ///
 /// # Errors
-/// The files cannot be used, or are of another identity.
+/// Fails if the files cannot be used, or belong to another identity.
 pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
     let tls = Tls::load(TlsFiles {
         cert: config.tls.cert.clone(),
@@ -386,7 +385,7 @@ pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
     Ok(tls)
 }
 
-/// Builds the parts and starts consensus, votes not allowed.
+/// Builds the coordinator's components and starts Raft with voting disabled.
 async fn assemble(
     config: NodeConfig,
     identity: &ProcessIdentity,
@@ -469,7 +468,7 @@ async fn assemble(
         &background_tasks,
     );
     let aged = reads.clone();
-    // Set once, here.
+    // This is the only place that sets the cell, so it cannot fail.
     let _ = belief.age.set(Box::new(move || aged.age_ms()));
     let entries = RenewalProposer {
         consensus: consensus.clone(),
@@ -563,7 +562,7 @@ async fn assemble(
     Ok(context)
 }
 
-/// Starts everything that runs for as long as the node does.
+/// Starts the background tasks that run for as long as the coordinator does.
 fn spawn_background_tasks(context: &Arc<NodeContext>) {
     let duties = &context.background_tasks;
     duties.spawn("leader's work", context.clone().lead_forever());
@@ -580,7 +579,7 @@ fn spawn_background_tasks(context: &Arc<NodeContext>) {
     duties.spawn("promises", context.clone().track_acknowledgements());
     duties.spawn("belief", context.clone().refresh_liveness_forever());
     duties.spawn("refusals", context.clone().flush_refusals_forever());
-    // A node that was removed has nothing more to notice.
+    // This task ends once the coordinator has been removed from the cluster.
     duties.spawn_once("removal", context.clone().detect_removal());
     duties.spawn("leaders seen", crate::gauges::count_leader_changes(context.clone()));
     duties.spawn("elections held", crate::gauges::count_held_elections(context.clone()));

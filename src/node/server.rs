@@ -1,4 +1,5 @@
-//! The gRPC port: every service of this node behind one mTLS listener, with its bounds.
+//! The coordinator's gRPC server: all services behind one mTLS listener, with limits on connections
+//! and message sizes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,12 +67,13 @@ use crate::rpc::windows::WindowHandler;
 use crate::telemetry::request::CallFrequency;
 use crate::watch::serve::Preencoded;
 
-/// Handshakes computed at a time: two cores are busy with four of them.
+/// Maximum number of concurrent TLS handshakes. Four are enough to keep two cores busy.
 const MAX_HANDSHAKES: usize = 32;
-/// From the TCP connection to the end of the handshake.
+/// Time allowed from the TCP connection to the end of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What clients ask the health of: everything public, and the node as a whole.
+/// Names reported by the gRPC health service: every public service, and the empty name for the
+/// whole coordinator.
 pub const HEALTH_SERVICE_NAMES: [&str; 17] = [
     "",
     call_service_server::SERVICE_NAME,
@@ -92,10 +94,10 @@ pub const HEALTH_SERVICE_NAMES: [&str; 17] = [
     routing_service_server::SERVICE_NAME,
 ];
 
-/// Serves until `stop` says true or its sender is gone; then lets calls under way finish.
+/// Serves until `stop` becomes true or its sender is dropped, then lets open calls finish.
 ///
 /// # Errors
-/// What the transport said; a broken connection is none.
+/// Returns the transport's error. A single broken connection is not an error.
 pub async fn serve(
     context: Arc<NodeContext>,
     health: HealthServer<impl Health>,
@@ -114,7 +116,7 @@ pub async fn serve(
     let (routes, gate) = (routes(&context, health), BodyLimitLayer::new(context.clone()));
     // A tonic server pings all its connections at one interval, so agents get a server of their own.
     let server = |keepalive| {
-        // The places of the port bound this queue.
+        // The port's connection limit bounds this queue.
         let (to, connections) = mpsc::unbounded_channel();
         let mut stop = stop.clone();
         let serving = Server::builder()
@@ -148,7 +150,7 @@ pub async fn serve(
     }
 }
 
-/// Every service, with the bounds of its messages.
+/// Builds the router of all gRPC services, with their message size limits.
 fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Routes {
     let most = context.config.limits.max_request_bytes as usize;
     let reflection = || {
@@ -156,7 +158,7 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
             .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
     };
     let valid = "the descriptors were made by the compiler of the same build";
-    // Older tools know only the older name.
+    // Older tools support only the `v1alpha` reflection service.
     let old_reflection = reflection().build_v1alpha().expect(valid);
     let reflection = reflection().build_v1().expect(valid);
     macro_rules! bounded {

@@ -1,6 +1,7 @@
-//! Hears every applied entry, and hands it on: to the clocks first, then to all other parts.
+//! Distributes each applied Raft log entry to the coordinator's components, starting with the lease
+//! clocks.
 //!
-//! Called with the state locked for writing, so nothing here may wait or take long.
+//! This code runs while the state is write-locked, so it must not block or take long.
 
 use std::sync::Arc;
 
@@ -20,35 +21,36 @@ use crate::peers::PeerConnections;
 use crate::routes::RouteHub;
 use crate::watch::WatchHub;
 
-/// Hands on what was applied.
+/// Passes applied entries and installed snapshots to every component that follows the replicated
+/// state.
 pub struct AppliedEntryFanOut {
-    /// The only source of time.
     pub clock: Arc<dyn Clock>,
-    /// Lease clocks (C2, C3).
+    /// Lease timers, for the late coordinator expiry rule (C2) and the bounded staleness rule (C3).
     pub clocks: Arc<LeaseClocks>,
-    /// The leader's memory of unconfirmed grants.
+    /// The leader's record of grants that their holders have not yet confirmed.
     pub expiry: Arc<Mutex<ExpiryDecider>>,
-    /// State hashes.
+    /// Compares state hashes between coordinators.
     pub comparison: Arc<PeerComparison>,
-    /// Watches.
+    /// Delivers changes to watch streams.
     pub hub: WatchHub,
-    /// Rows of services for agents.
+    /// Delivers service rows to agent streams.
     pub service_rows: Arc<ServiceRows>,
-    /// Routes.
+    /// Delivers routes to routers.
     pub routes: Arc<RouteHub>,
-    /// The leader's hot facts.
+    /// The leader's in-memory observations of instances.
     pub observations: Arc<ObservationStore>,
-    /// Audit records.
+    /// Local store of audit records.
     pub history: History,
-    /// Told which life of the cluster the state belongs to.
+    /// Peer connections, which need the current cluster incarnation.
     pub peers: Arc<PeerConnections>,
-    /// Told which process may speak for which node.
+    /// Admission checks, which need to know which process is registered for each coordinator id.
     pub admission: Arc<Admission>,
 }
 
 impl ApplyListener for AppliedEntryFanOut {
     fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
-        // The clocks come first: a watcher must not be told of a holder that they do not know.
+        // Update the clocks first, so that a watcher never receives a lease holder that the clocks
+        // do not know.
         self.clocks.on_applied(state, applied.revision, &applied.clocks);
         self.expiry.lock().observe(applied, self.clock.now());
         self.comparison.on_applied(state);

@@ -1,4 +1,5 @@
-//! Which start of which disk speaks: carried in the metadata of every call among nodes.
+//! Metadata that every call between coordinators carries to identify the sender's disk and process
+//! incarnation. Peers use it to detect a disk that was replaced, cloned or rolled back.
 
 use std::fmt;
 
@@ -7,22 +8,23 @@ use regent_core::state::cluster::NodeBoot;
 use regent_raft::durable_position::DurablePosition;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-/// Metadata key, in requests and in answers.
+/// Metadata key for the sender's disk id, boot counter and nonce, in requests and responses.
 pub const START_HEADER: &str = "regent-start";
 
-/// Metadata key of the life of the cluster that a node belongs to.
+/// Metadata key for the sender's cluster incarnation.
 pub const INCARNATION_HEADER: &str = "regent-life";
 
-/// Metadata key of what the node's disk held when its process started.
+/// Metadata key for the Raft vote and last log index that the sender's disk had at process start.
 pub const DISK_STATE_HEADER: &str = "regent-held";
 
-/// What a disk held as it goes into metadata.
+/// Encodes the Raft vote and last log index of a disk as a metadata value.
 pub fn disk_state_header(held: DurablePosition) -> MetadataValue<Ascii> {
     let text = format!("{}.{}.{}", held.term, held.leader, held.last);
     text.parse().expect("digits and dots are ASCII")
 }
 
-/// Reads it; `None` when it is missing or malformed.
+/// Parses the Raft vote and last log index from metadata. Returns `None` if the header is missing
+/// or malformed.
 pub fn disk_state_from_metadata(metadata: &MetadataMap) -> Option<DurablePosition> {
     let mut parts = metadata.get(DISK_STATE_HEADER)?.to_str().ok()?.split('.').map(str::parse);
     let mut next = || parts.next()?.ok();
@@ -30,23 +32,24 @@ pub fn disk_state_from_metadata(metadata: &MetadataMap) -> Option<DurablePositio
     parts.next().is_none().then_some(held)
 }
 
-/// An incarnation as it goes into metadata.
+/// Encodes a cluster incarnation as a metadata value.
 pub fn incarnation_header(life: Incarnation) -> MetadataValue<Ascii> {
     format!("{}.{:016x}", life.counter, life.id).parse().expect("digits and dots are ASCII")
 }
 
-/// Reads it; `None` when it is missing or malformed.
+/// Parses the cluster incarnation from metadata. Returns `None` if the header is missing or
+/// malformed.
 pub fn incarnation_from_metadata(metadata: &MetadataMap) -> Option<Incarnation> {
     let (counter, id) = metadata.get(INCARNATION_HEADER)?.to_str().ok()?.split_once('.')?;
     Some(Incarnation { counter: counter.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? })
 }
 
-/// Disk, boot counter and nonce of a node's process (protocol.md B).
+/// Identifies one run of a coordinator process by its disk id, boot counter and nonce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoordinatorStart {
     /// Random id of the data directory.
     pub disk: u64,
-    /// Starts so far.
+    /// Number of times that a coordinator has started from this data directory.
     pub boot: u64,
     /// Random id of the process.
     pub nonce: Nonce,
@@ -65,12 +68,13 @@ impl From<&NodeBoot> for CoordinatorStart {
 }
 
 impl CoordinatorStart {
-    /// As it goes into metadata.
+    /// Encodes this process incarnation as a metadata value.
     pub fn header(&self) -> MetadataValue<Ascii> {
         self.to_string().parse().expect("hex digits and dots are ASCII")
     }
 
-    /// Reads it from metadata; `None` when it is missing or malformed.
+    /// Parses the process incarnation from metadata. Returns `None` if the header is missing or
+    /// malformed.
     pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
         let text = metadata.get(START_HEADER)?.to_str().ok()?;
         let mut parts = text.split('.');
@@ -82,8 +86,8 @@ impl CoordinatorStart {
         parts.next().is_none().then_some(start)
     }
 
-    /// Why a process with this start must not speak for its node, given the newest start of that
-    /// node that is known. `None`: nothing speaks against it.
+    /// Compares this process with the newest known start of the same coordinator. Returns the
+    /// reason to reject the process, or `None` if it is acceptable.
     pub fn rejection_reason(&self, newest: &Self) -> Option<String> {
         if self.disk != newest.disk {
             return Some(format!(

@@ -1,8 +1,9 @@
-//! From "it serves" to "it is ready": hello to the other voters, then votes, then the first entry.
+//! Takes a coordinator from listening to ready: it greets the other voters, enables voting, and
+//! records its start in the Raft log.
 //!
-//! A node that was not admitted must neither vote nor campaign, and a node without any state must
-//! not begin a cluster where one of those that it would begin it with has a life already: the
-//! survivor of a recovery would then be a voter of two clusters (protocol.md B, G).
+//! A coordinator must neither vote nor campaign until it is admitted. A coordinator without state
+//! must not initialize a cluster if one of its initial members already belongs to one. Otherwise
+//! the survivor of a recovery would be a voter in two clusters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,26 +25,26 @@ use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 use crate::identity::mark_quarantined;
 
-/// Time for one hello, dialling included.
+/// Timeout of one hello call, including the connection setup.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two tries to note a quarantine on a disk that does not take it.
+/// Retry delay after the quarantine marker could not be written to disk.
 const MARKER_RETRY_DELAY: Duration = Duration::from_millis(500);
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Subject of readiness until the node has come up.
+/// The readiness key that keeps the coordinator unready until its startup has finished.
 const STARTUP_READINESS_KEY: &str = "start";
 
-/// What another node says to this one's start.
+/// Another coordinator's answer to this coordinator's hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HelloVerdict {
-    /// Nothing speaks against it.
+    /// The peer accepts this coordinator.
     Yes,
-    /// It does not know this node, which has no state; it may later.
+    /// The peer does not know this coordinator, which has no state. It may accept it later.
     NotYet(String),
-    /// This node must not vote.
+    /// The peer objects, so this coordinator must not vote.
     Objects {
-        /// Why.
+        /// The objection, as text for operators.
         why: String,
-        /// Because of its disk.
+        /// True if the objection is that the disk was rolled back.
         is_about_disk: bool,
     },
 }
@@ -57,7 +58,7 @@ impl From<HelloResponse> for HelloVerdict {
     }
 }
 
-/// Runs once per start; returns when the node is ready, or never will be.
+/// Runs the startup sequence. Returns when the coordinator is ready, or quarantined.
 pub async fn become_ready(context: Arc<NodeContext>) {
     context.clone().request_admission().await;
     if context.admission.quarantine_reason().is_some() {
@@ -66,7 +67,8 @@ pub async fn become_ready(context: Arc<NodeContext>) {
     context.clone().initialize_if_first().await;
     context.record_boot().await;
     if context.admission.quarantine_reason().is_none() {
-        // The leader has answered the record, and a new node may still be far behind it.
+        // The leader has recorded the start, but a new coordinator may still be far behind, so wait
+        // until it has caught up.
         while context.reads.linearizable(Instant::now() + HELLO_TIMEOUT).await.is_err() {
             tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
         }
@@ -76,11 +78,12 @@ pub async fn become_ready(context: Arc<NodeContext>) {
 }
 
 impl NodeContext {
-    /// Routes need no read index, so that a node without a majority still has some. A node that began with an
-    /// empty disk would tell routers the past while it catches up, or that their service does not exist.
+    /// Refuses route requests while a coordinator that started with an empty disk is catching up.
+    /// Routes are served without a read index, so that they survive a loss of quorum. Such a
+    /// coordinator would therefore send outdated routes, or claim that a service does not exist.
     ///
     /// # Errors
-    /// UNAVAILABLE, so that the router asks another node.
+    /// UNAVAILABLE, so that the router tries another coordinator.
     pub(crate) fn require_routes_known(&self) -> Result<(), Status> {
         if self.peers.start().boot <= 1
             && self.health.get().unready_reasons.contains_key(STARTUP_READINESS_KEY)
@@ -91,7 +94,8 @@ impl NodeContext {
         Ok(())
     }
 
-    /// The node with the lowest id of a list that no cluster has come from yet begins it.
+    /// Initializes a new cluster, if this coordinator has the lowest id of the initial members and
+    /// no cluster exists yet.
     async fn initialize_if_first(self: Arc<Self>) {
         let initial = &self.config.initial_members;
         let first = initial.iter().map(|m| m.id).min();
@@ -142,18 +146,18 @@ impl NodeContext {
         }
     }
 
-    /// Shows this node's start to another one.
+    /// Sends this coordinator's disk id and boot counter to a peer, and returns the peer's verdict.
     ///
     /// # Errors
-    /// Why there was no answer.
+    /// The reason why the peer did not answer.
     pub async fn hello(&self, to: NodeId, address: &str) -> Result<HelloVerdict, String> {
         self.hello_answer(to, address).await.map(HelloVerdict::from)
     }
 
-    /// The same, with all that the other node answers.
+    /// Sends a hello to a peer, and returns its full response.
     ///
     /// # Errors
-    /// Why there was no answer.
+    /// The reason why the peer did not answer.
     pub async fn hello_answer(&self, to: NodeId, address: &str) -> Result<HelloResponse, String> {
         let mut client = self.peers.peer(to, address).map_err(|bad| bad.to_string())?;
         let start = self.peers.start();
@@ -178,14 +182,15 @@ impl NodeContext {
         }
     }
 
-    /// Remembers what the other nodes acknowledge to this one while it leads, until the node stops.
-    /// What they promise to others they say themselves, once a second (see [`crate::compare`]).
+    /// While this coordinator is the Raft leader, records what each follower has acknowledged.
+    /// Peers also report their own acknowledgements once a second (see [`crate::compare`]).
     pub async fn track_acknowledgements(self: Arc<Self>) {
         let mut status = self.leadership.watch();
         loop {
             let (term, matched) = {
                 let status = status.borrow_and_update();
-                // Nothing acknowledged yet does not even mean that the vote is known there.
+                // Skip followers that have acknowledged no entry, because they may not even have
+                // stored this term's vote.
                 let known = status.matched.iter().filter(|(id, at)| *id != self.node && at.0 > 0);
                 let known = known.copied().filter(|_| status.is_leader);
                 (status.term, known.collect::<Vec<_>>())
@@ -200,8 +205,9 @@ impl NodeContext {
         }
     }
 
-    /// Takes the votes of a quarantined node, and notes it on its disk. One that finds out before it
-    /// was admitted stays, to say so; one that voted already stops: returns then, with the reason.
+    /// Disables voting when this coordinator is quarantined, and records a disk quarantine on disk.
+    /// If it had already been admitted, returns the reason so that the process stops. Otherwise the
+    /// process keeps running to report its quarantine.
     pub async fn enforce_quarantine(&self) -> String {
         let mut standing = self.admission.watch_state();
         let mut voted = false;
@@ -227,19 +233,21 @@ impl NodeContext {
                     }
                 }
             }
-            // A mark that is not there is forgotten with this process, which votes no more either way.
+            // Retry until the marker is written, or the next start would not know of the
+            // quarantine. This process no longer votes in any case.
             if again {
                 tokio::time::sleep(MARKER_RETRY_DELAY).await;
                 continue;
             }
             if standing.changed().await.is_err() {
-                // Only the end of the node ends this channel.
+                // The channel closes only when the coordinator stops.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Asks the voters until a majority (this node included) has not objected, or one has.
+    /// Sends hellos to the voters until a majority, including this coordinator, has accepted it, or
+    /// any voter objects.
     pub async fn request_admission(self: Arc<Self>) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
         loop {
@@ -247,7 +255,7 @@ impl NodeContext {
                 return;
             }
             let Some(others) = self.voters_to_ask() else {
-                // A node that was told to join knows no voters until the cluster speaks to it.
+                // A joining coordinator knows no voters until the cluster contacts it.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             };
@@ -275,7 +283,8 @@ impl NodeContext {
                     }
                 }
             }
-            // Too slow for this cluster, it is about to stop; it must not be elected before.
+            // A coordinator that is too slow for this cluster is about to stop, and must not be
+            // elected first.
             if self.timing_violation().is_none() && content > voters / 2 && self.admission.admit() {
                 self.consensus.set_votes_allowed(true);
                 tracing::info!(
@@ -289,8 +298,8 @@ impl NodeContext {
         }
     }
 
-    /// The other voters by membership; before there is one, those of the configuration. `None`:
-    /// there is neither.
+    /// Returns the other voters from the membership, or from the configured initial members if
+    /// there is no membership yet. `None` if neither exists.
     fn voters_to_ask(&self) -> Option<Vec<(NodeId, String)>> {
         let status = self.leadership.status();
         let members = status.members.iter().filter(|(_, _, voter)| *voter);

@@ -1,4 +1,5 @@
-//! What tests of this crate share; not part of the product.
+//! Shared helpers for this crate's tests, such as temporary directories and sample audit chains.
+//! They are not part of the product.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! C6 on this node and in its cluster: no node may be slower than what the leases were promised.
+//! Enforces the lease timing budget (C6): no coordinator may be configured slower than the
+//! cluster's replicated timing.
 //!
-//! The replicated timing decides which ttls are let in; what a node is configured with decides how
-//! long it really takes. A slower node would let leases of the shortest ttl die at the next change
-//! of leader. So it stops as soon as it knows both, and the replicated timing is not made faster
-//! than a member is configured. Must never judge a member that did not say how it is configured:
-//! silence is a refusal.
+//! The replicated timing decides which TTLs are accepted, so a slower coordinator would let the
+//! shortest leases expire during a leader change. Such a coordinator stops, and the replicated
+//! timing cannot be made faster than any member's configuration. A member that does not report its
+//! timing blocks the change.
 
 use futures::future::join_all;
 use regent_core::authz::Permission;
@@ -21,8 +21,8 @@ use crate::rpc::guard::AdmittedCaller;
 use crate::startup_admission::HELLO_TIMEOUT;
 
 impl NodeContext {
-    /// Why this node must not run in this cluster; `None`: it keeps what was promised, or there is
-    /// no promise yet.
+    /// Returns an error message if this coordinator is configured slower than the cluster's timing.
+    /// Returns `None` if it is fast enough, or the cluster is not yet bootstrapped.
     pub fn timing_violation(&self) -> Option<String> {
         let promised = {
             let state = self.state.read();
@@ -41,7 +41,8 @@ impl NodeContext {
     /// Changes the replicated timing, unless a member is configured slower.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION names the member; else as [`NodeContext::write`].
+    /// Returns FAILED_PRECONDITION with the slow member's id, or an error of
+    /// [`NodeContext::write`].
     pub async fn set_timing(
         &self,
         caller: AdmittedCaller,
@@ -67,8 +68,8 @@ impl NodeContext {
         self.write(caller, id, &StateCommand::Cluster(ClusterCommand::SetTiming { timing })).await
     }
 
-    /// Which member is slower than `timing`, or did not say. No member is asked when no figure gets
-    /// faster than what every member keeps already.
+    /// Describes a member that is slower than `timing`, or did not report its timing. Members are
+    /// not queried if no value becomes faster than the current timing.
     async fn member_slower_than(&self, timing: &Timing) -> Option<String> {
         self.state.read().cluster().timing.slower_than(timing)?;
         if let Some(slow) = self.config.timing().slower_than(timing) {

@@ -1,9 +1,9 @@
-//! The network under Raft: [`regent_raft::api::Transport`] over gRPC.
+//! Implements Raft's [`regent_raft::api::Transport`] over gRPC.
 //!
-//! Each answer is checked against what is known of the answering node's disk. An answer of a node
-//! whose disk went back in time does not count: otherwise its forgotten votes and entries would
-//! count (protocol.md B). A call must not fail at once, either. A node that is down refuses a
-//! connection within microseconds, and a caller that tries again at once would spin.
+//! Each response is checked against what is known of the sender's disk. A response from a
+//! rolled-back disk is discarded, because that coordinator has forgotten votes and entries.
+//! Failures are reported with a minimum delay, because a stopped coordinator refuses connections
+//! within microseconds and immediate retries would spin.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,28 +27,31 @@ use tonic::metadata::MetadataMap;
 use crate::admission::Admission;
 use crate::peers::{ConnectionClass, PeerConnections};
 
-/// A failure is never reported sooner than this after the call began; well below any heartbeat.
+/// Minimum time from the start of a call until its failure is reported. It is well below any
+/// heartbeat interval.
 const MIN_FAILURE_DELAY: Duration = Duration::from_millis(10);
 /// Longest wait for a replication stream to open, dialling included.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Heartbeats that wait together leave together; each has a few dozen bytes.
+/// Batching limits of the heartbeat stream. Queued heartbeats are sent together, and each has a few
+/// dozen bytes.
 const HEARTBEAT_LIMITS: MuxLimits = MuxLimits { batch_bytes: 64 * 1024, max_in_flight: 48 };
 
-/// Raft's calls over mTLS channels.
+/// Sends Raft RPCs over mTLS channels.
 pub struct GrpcTransport {
     peers: Arc<PeerConnections>,
     admission: Arc<Admission>,
 }
 
 impl GrpcTransport {
-    /// Calls go through `peers`; `admission` judges the node that answered.
+    /// Creates a transport that sends through `peers`, and validates each responder with
+    /// `admission`.
     pub fn new(peers: Arc<PeerConnections>, admission: Arc<Admission>) -> Self {
         Self { peers, admission }
     }
 }
 
 impl GrpcTransport {
-    /// An append without a stream of its own: a heartbeat.
+    /// Sends a heartbeat, which is an append request outside the replication stream.
     fn heartbeat(
         &self,
         to: NodeId,
@@ -63,7 +66,7 @@ impl GrpcTransport {
         let asked = stream.call(MuxRequest::new("", body, began + ttl));
         let admission = self.admission.clone();
         async move {
-            // A frozen peer does not keep the deadline that the call carries.
+            // Enforce the timeout locally, because a frozen peer ignores the deadline in the call.
             let body = match tokio::time::timeout(ttl, asked).await {
                 Ok(MuxOutcome::Answer(Ok(body))) => body,
                 Ok(
@@ -90,7 +93,8 @@ impl GrpcTransport {
             let mut pass = admission
                 .admit_stream(to, answers.metadata())
                 .map_err(Status::failed_precondition)?;
-            // An acknowledgement of a start that may not speak for its node any more is none.
+            // Discard acknowledgements from a process that is no longer admitted for its
+            // coordinator id.
             let judged = move |batch| match pass.revalidate() {
                 Ok(()) => batch,
                 Err(why) => Err(Status::failed_precondition(why)),
@@ -100,7 +104,7 @@ impl GrpcTransport {
     }
 }
 
-/// Waits until `began` is [`FASTEST_FAILURE`] ago, then reports.
+/// Waits until [`MIN_FAILURE_DELAY`] has passed since `began`, then returns the error.
 async fn delayed_error(began: Instant, to: NodeId, problem: String) -> TransportError {
     tokio::time::sleep_until(began + MIN_FAILURE_DELAY).await;
     TransportError(format!("coordinator {to}: {problem}"))
@@ -151,7 +155,8 @@ impl Transport for GrpcTransport {
                 Ok(client) => client,
                 Err(bad) => return Err(delayed_error(began, to, bad.to_string()).await),
             };
-            // The deadline is kept here too: a frozen peer does not keep the one in the header.
+            // Enforce the timeout locally too, because a frozen peer ignores the deadline in the
+            // header.
             let answer = match tokio::time::timeout(ttl, client.call(request)).await {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(status)) => {
@@ -208,7 +213,8 @@ impl Transport for GrpcTransport {
                     Ok(pass) => pass,
                     Err(problem) => return Err(delayed_error(began, to, problem).await),
                 };
-                // An acknowledgement of a start that may not speak for its node any more is none.
+                // Discard acknowledgements from a process that is no longer admitted for its
+                // coordinator id.
                 let judged = move |answer| match pass.revalidate() {
                     Ok(()) => body(answer),
                     Err(why) => Err(TransportError(format!("coordinator {to}: {why}"))),
@@ -259,7 +265,8 @@ impl Transport for GrpcTransport {
     }
 }
 
-/// The head, then the data, piece by piece; no piece is copied before it is asked for.
+/// Streams a snapshot as its header followed by data chunks. Each chunk is copied only when it is
+/// polled.
 fn chunks(head: Bytes, data: Arc<Vec<u8>>) -> impl Stream<Item = SnapshotChunk> + Send {
     let first = futures::stream::once(async move { SnapshotChunk { head, data: Bytes::new() } });
     let rest = futures::stream::unfold(0usize, move |at| {

@@ -1,7 +1,8 @@
-//! The volume that holds the data directory, where the configuration names one by `volume_id`.
+//! Binds the data directory to the configured `volume_id`, so that a coordinator never starts from
+//! a copy of its volume.
 //!
-//! A copy of a volume has forgotten votes and entries. Its boot counter shows that only if the node has
-//! restarted meanwhile (protocol.md B). So a node never starts from a copy.
+//! A copy lacks later Raft votes and entries. The boot counter reveals that only if the coordinator
+//! has restarted since the copy was made.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -9,10 +10,11 @@ use std::path::Path;
 
 use crate::identity::ProcessIdentityError;
 
-/// In the data directory: one line with the id.
+/// Name of the file in the data directory that stores the volume id.
 const VOLUME_FILE: &str = "volume";
 
-/// Refuses a copy, and leaves it unchanged. Otherwise runs `open`, and records the volume.
+/// Runs `open` and records the volume id on first use. If another id is already recorded, the
+/// directory is a copy, and this fails without changing it.
 pub(crate) fn bind<T>(
     dir: &Path,
     id: Option<&str>,

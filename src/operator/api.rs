@@ -1,5 +1,5 @@
-//! Requests to the API server. Objects are JSON values: they read like manifests, and the generic code
-//! of `kube` is compiled once for all kinds.
+//! The operator's client for the Kubernetes API server. Objects are untyped JSON values, so that
+//! they read like manifests and the generic code of `kube` is compiled only once for all kinds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,11 @@ use crate::condition::{self, Condition};
 use crate::error::{Error, Result};
 use crate::object::{self, MANAGED_BY, OPERATOR, name, uid};
 
-/// A connection to a lost API server must not stall a reconciliation.
+/// Default request timeout, so that an unreachable API server cannot stall a reconciliation.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const UNWATCHED_MAX_AGE: Duration = Duration::from_secs(5);
-/// The digest of the manifest that was applied last. It tells when a field was dropped.
+/// Annotation with the digest of the last applied manifest. It reveals when a field was removed
+/// from the manifest.
 const APPLIED_DIGEST: &str = "regent.example.org/applied";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +40,8 @@ pub const SECRET: ResourceKind = ResourceKind::new("v1", "Secret", "secrets");
 pub const CONFIG_MAP: ResourceKind = ResourceKind::new("v1", "ConfigMap", "configmaps");
 pub const CLAIM: ResourceKind =
     ResourceKind::new("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
-/// A Node of Kubernetes. In Regent, a node is a member of the Raft cluster.
+/// The Kubernetes kind `Node`. The operator calls it a worker, because "node" in Regent's API means
+/// a coordinator.
 pub const WORKER: ResourceKind = ResourceKind::new("v1", "Node", "nodes");
 pub const NAMESPACE: ResourceKind = ResourceKind::new("v1", "Namespace", "namespaces");
 pub const ENDPOINTS: ResourceKind = ResourceKind::new("v1", "Endpoints", "endpoints");
@@ -86,7 +88,7 @@ impl ResourceKind {
     }
 }
 
-/// The API server, for one namespace. An empty namespace stands for all.
+/// A Kubernetes API client for one namespace. An empty namespace means all namespaces.
 #[derive(Clone)]
 pub struct Kube {
     client: Client,
@@ -100,7 +102,7 @@ impl Kube {
         Self { client, namespace: namespace.to_owned(), cache: Arc::default(), timeout: TIMEOUT }
     }
 
-    /// With another limit for each request.
+    /// Returns this client with a different request timeout.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -165,7 +167,9 @@ impl Kube {
         Ok(items.into_iter().map(|item| kind.with_type_meta(item)).collect())
     }
 
-    /// The operator's objects of a kind, or all workers. The answer may come from the [cache](crate::cache).
+    /// Lists the objects of a kind, from the cache if possible. Only objects that the operator
+    /// manages are included, except that Kubernetes nodes and Regent's custom resources are all
+    /// listed.
     pub async fn list_cached(&self, kind: ResourceKind) -> Result<Arc<[Value]>> {
         let ticket = match self.cache.read(&self.cache_key(kind)) {
             Ok(list) => return Ok(list),
@@ -176,7 +180,8 @@ impl Kube {
         Ok(list)
     }
 
-    /// An object that the operator does not watch, as it was at most [`RECENT`] ago.
+    /// Gets an object that the operator does not watch. The result may be a cached copy up to
+    /// `UNWATCHED_MAX_AGE` old.
     pub async fn get_recent(&self, kind: ResourceKind, name: &str) -> Result<Option<Value>> {
         let key = (kind.plural, format!("{}/{name}", self.namespace));
         let ticket = match self.cache.read_with_max_age(&key, UNWATCHED_MAX_AGE) {
@@ -188,14 +193,15 @@ impl Kube {
         Ok(found)
     }
 
-    /// Drops cached lists of a kind when their objects change. It never returns.
+    /// Watches a kind and invalidates its cached lists whenever an object changes. Never returns.
     pub async fn invalidate_on_change(self, kind: ResourceKind) {
         use watcher::Event::{Apply, Delete, InitApply};
         let mut events = self.watch(kind, &kind.managed_selector());
         while let Some(event) = events.next().await {
             let (Apply(changed) | Delete(changed) | InitApply(changed)) = event else { continue };
             let key = (kind.plural, changed.metadata.namespace.clone().unwrap_or_default());
-            // Workers renew their status all the time. Cordons and taints are in `spec`.
+            // Kubernetes nodes update their status constantly, so only changes to `spec` (cordons
+            // and taints) invalidate the list.
             let is_same = |old: &Value| {
                 Some(name(old)) == changed.metadata.name.as_deref()
                     && old["spec"] == changed.data["spec"]
@@ -206,8 +212,8 @@ impl Kube {
         }
     }
 
-    /// Server-side apply. It sends nothing if the object is as wanted, and refuses an object of another
-    /// owner.
+    /// Applies a manifest with server-side apply. Sends nothing if the object already matches, and
+    /// fails if the object belongs to another owner.
     pub async fn apply(&self, kind: ResourceKind, desired: Value) -> Result<Value> {
         let mut desired = kind.with_type_meta(object::without_nulls(desired));
         desired["metadata"]["labels"][MANAGED_BY] = OPERATOR.into();
@@ -233,7 +239,8 @@ impl Kube {
         Ok(stored)
     }
 
-    /// A conflict with an object of another owner is an error that names the fix.
+    /// Creates an object. If the name is taken by another owner's object, the error explains how to
+    /// fix that.
     pub async fn create(&self, kind: ResourceKind, object: Value) -> Result<Value> {
         let object = kind.with_type_meta(object);
         let request =
@@ -245,7 +252,7 @@ impl Kube {
         answer
     }
 
-    /// Fails with a conflict if the object's `resourceVersion` is old.
+    /// Replaces an object. Fails with a conflict if its `resourceVersion` is outdated.
     pub async fn replace(&self, kind: ResourceKind, object: Value) -> Result<Value> {
         let object = kind.with_type_meta(object);
         let body = object.to_string().into_bytes();
@@ -253,7 +260,7 @@ impl Kube {
             .await
     }
 
-    /// A JSON merge patch.
+    /// Applies a JSON merge patch to the named object.
     pub async fn patch(&self, kind: ResourceKind, name: &str, patch: Value) -> Result<Value> {
         self.write(
             kind,
@@ -262,7 +269,7 @@ impl Kube {
         .await
     }
 
-    /// Returns whether the object has changed.
+    /// Adds or removes a finalizer, and returns whether the object changed.
     pub async fn set_finalizer(
         &self,
         (kind, object): (ResourceKind, &Value),
@@ -280,12 +287,14 @@ impl Kube {
         self.patch(kind, name(object), json!({ "metadata": metadata })).await.map(|_| true)
     }
 
-    /// Annotates a pod with a Secret's version. A change makes the kubelet update the files at once.
+    /// Annotates a pod with a Secret's version, because a changed annotation makes the kubelet
+    /// update the mounted files immediately.
     pub async fn refresh_mounted_secret(&self, pod: &Value, annotation: &str, secret: &Value) {
         self.annotate(pod, annotation, object::text(secret, "/metadata/resourceVersion")).await;
     }
 
-    /// The same with any text for the version.
+    /// Sets a pod annotation to `version`, which makes the kubelet update the mounted files
+    /// immediately. A failure is only logged.
     pub async fn annotate(&self, pod: &Value, annotation: &str, version: &str) {
         if object::annotation(pod, annotation) != version {
             let patch = json!({ "metadata": { "annotations": { annotation: version } } });
@@ -299,7 +308,7 @@ impl Kube {
         }
     }
 
-    /// Deletes this object, and no later one of the same name.
+    /// Deletes the object by UID, so that a newer object with the same name is not affected.
     pub async fn delete(&self, kind: ResourceKind, object: &Value) -> Result<()> {
         let same = Preconditions { uid: Some(uid(object).to_owned()), resource_version: None };
         let options = DeleteParams::background().preconditions(same);
@@ -307,7 +316,7 @@ impl Kube {
             .map(drop)
     }
 
-    /// The stream reconnects by itself.
+    /// Watches the objects that match a label selector. The stream reconnects automatically.
     pub fn watch(
         &self,
         kind: ResourceKind,
@@ -350,7 +359,7 @@ impl Kube {
         self.create(EVENT, event).await.map(drop)
     }
 
-    /// Writes the whole status if it differs, and an event for each condition that has changed.
+    /// Writes the whole status if it has changed, and records an event for each changed condition.
     pub async fn set_status(
         &self,
         kind: ResourceKind,

@@ -1,7 +1,8 @@
-//! Lists of objects that have not changed since they were read, so that a resource at rest costs no request.
+//! Caches lists of Kubernetes objects, so that reconciling an unchanged resource needs no API
+//! request.
 //!
-//! A watch event or a write of this process drops a list. Unlike a reflector, the cache thus never
-//! shows a pod that the last reconciliation has deleted.
+//! A watch event or a write by this process invalidates a list. So, unlike a reflector, the cache
+//! never shows a pod that the last reconciliation deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,19 +11,20 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-/// Bounds the harm of a watch that hangs.
+/// Maximum age of a cached list, which limits staleness if a watch hangs.
 const MAX_AGE: Duration = Duration::from_secs(30);
-/// Entries outlive their objects. A forgotten one costs one more write.
+/// Limit on remembered objects that the API server normalized, since entries outlive their objects.
+/// Forgetting an entry costs only one extra write.
 const MAX_REWRITTEN: usize = 10_000;
 
-/// The plural of a kind, and a namespace.
+/// Identifies a cached list by the kind's plural name and the namespace.
 pub type CacheKey = (&'static str, String);
 
 #[derive(Default)]
 pub struct Cache(Mutex<BTreeMap<CacheKey, CachedList>>, Mutex<BTreeMap<String, RewriteDigests>>);
 
-/// An object that the API server has stored in another form than it was applied in, such as `1Gi` for
-/// `1024Mi`: the digests of the manifest and of the result.
+/// Digests of an applied manifest and of the stored object, for an object that the API server
+/// normalized (such as `1024Mi` to `1Gi`).
 pub type RewriteDigests = [String; 2];
 
 #[derive(Default)]
@@ -31,7 +33,8 @@ struct CachedList {
     list: Option<(Instant, Arc<[Value]>)>,
 }
 
-/// Permits [`Cache::fill`] until the next change.
+/// Issued on a cache miss. `Cache::fill` accepts it only if the list has not been invalidated
+/// since, so that a stale response is never cached.
 pub struct FillTicket(u64);
 
 impl Cache {

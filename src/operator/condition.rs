@@ -1,4 +1,4 @@
-//! Conditions in the status of both kinds.
+//! Kubernetes status conditions for the `Coordinator` and `Postgres` resources.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// `None` stands for Unknown.
+    /// Creates a condition. If `holds` is `None`, its status is `Unknown`.
     pub fn new(
         kind: &str,
         holds: impl Into<Option<bool>>,
@@ -47,17 +47,18 @@ impl Condition {
     }
 }
 
-/// Whether `Ready` is false for this reason by design.
+/// Returns true if `reason` describes a state in which `Ready` is expected to be false.
 pub fn is_planned(reason: &str) -> bool {
     ["NoPrimaryYet", "Following", "Stopped"].contains(&reason)
 }
 
-/// The time in the form that Kubernetes stores.
+/// Returns the current time in the format that Kubernetes stores.
 pub fn now() -> String {
     format!("{:.0}", jiff::Timestamp::now())
 }
 
-/// The conditions with their times and generations, and those of them that deserve an event.
+/// Fills in the transition time and observed generation of each condition. Returns all conditions,
+/// and separately those whose change deserves an event.
 pub fn with_transition_times(
     of: &Value,
     conditions: &[Condition],
@@ -66,7 +67,8 @@ pub fn with_transition_times(
     let (mut all, mut changed) = (conditions.to_vec(), Vec::new());
     for new in &mut all {
         let old = items(of, "/status/conditions").iter().find(|old| old["type"] == new.kind);
-        // An outage counts from the end of a planned state.
+        // Leaving a planned unready state counts as a transition, so that an outage is timed from
+        // that moment.
         let same = old.filter(|old| {
             old["status"] == new.status
                 && is_planned(text(old, "/reason")) == is_planned(&new.reason)

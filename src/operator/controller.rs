@@ -1,4 +1,5 @@
-//! `regent-operator run`: reconciles both kinds while this process holds the Lease.
+//! Implements `regent-operator run`, which reconciles `Coordinator` and `Postgres` resources while
+//! this process holds the leader election Lease.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,9 +22,9 @@ use crate::metrics::Metrics;
 use crate::{coordinator, health, object, postgres};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// A write of the status triggers a reconciliation, so this bounds their rate.
+/// Limits the rate of reconciliations, because every status update triggers another one.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// The kinds of a namespace whose changes reach the cache at once.
+/// The namespaced kinds that are watched, so that their changes invalidate the cache immediately.
 const WATCHED_KINDS: [ResourceKind; 11] = [
     api::POD,
     api::SERVICE,
@@ -62,7 +63,7 @@ pub struct Args {
     health: SocketAddr,
 }
 
-/// What reconciliations share. A restart of the operator may lose all of it.
+/// In-memory state shared by all reconciliations. It is safe to lose when the operator restarts.
 #[derive(Default)]
 pub struct OperatorContext {
     pub image: String,
@@ -142,7 +143,8 @@ fn leader_tasks(
     duties
 }
 
-/// The last resource of a namespace may have gone just before the operator ended.
+/// Updates a namespace's finalizers once at startup. The last resource may have been deleted just
+/// before the previous operator exited, and then no reconciliation would release the RoleBinding.
 async fn release_stale_finalizers(kube: Kube, context: Arc<OperatorContext>) {
     if let Err(error) = context.guards.update(&kube).await {
         tracing::warn!(namespace = kube.namespace(), %error, "cannot check the finalizers");

@@ -1,4 +1,5 @@
-//! The chart's values for each resource. They enter `podTemplate`, so pods follow them like that field.
+//! Applies the Helm chart's defaults to each resource. They are merged into `podTemplate`, so a
+//! change reaches the pods like any other change to that field.
 
 use serde_json::{Value, json};
 
@@ -6,7 +7,8 @@ use crate::api::{Kube, NAMESPACE};
 use crate::error::Result;
 use crate::object::{annotation, items};
 
-/// OpenShift's range of user ids for a namespace, such as `1000680000/10000`.
+/// Namespace annotation with the range of user ids that OpenShift assigned, such as
+/// `1000680000/10000`.
 const UID_RANGE: &str = "openshift.io/sa.scc.uid-range";
 
 #[derive(clap::Args, Default)]

@@ -1,6 +1,7 @@
-//! Chooses one active operator by a Lease. No promise of Regent rests on it: each step is safe to repeat.
+//! Elects one active operator process through a Kubernetes Lease. No safety guarantee depends on
+//! the election, because every step of the operator is safe to repeat.
 //!
-//! A candidate times the Lease on its own clock, from the last change that it has seen.
+//! A candidate measures the Lease's expiry on its own clock, from the last change that it observed.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::api::{Kube, LEASE};
 use crate::error::Result;
 use crate::object::{OPERATOR, text};
 
-/// The three times are those of the controllers of Kubernetes.
+/// Duration of the Lease. This and the two timings below match the defaults of Kubernetes' own
+/// controllers.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
@@ -19,7 +21,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 pub struct Election {
     kube: Kube,
     identity: String,
-    /// The Lease as it was read last, and since when it has been so.
+    /// The Lease as last read, and when this version was first observed.
     observed_lease: (Value, Instant),
 }
 
@@ -32,7 +34,8 @@ impl Election {
         Self { kube, identity, observed_lease: (Value::Null, Instant::now()) }
     }
 
-    /// Waits for the Lease, and returns the instant from which it counts.
+    /// Waits until the Lease is acquired, and returns the time at which the successful attempt
+    /// began.
     pub async fn acquire(&mut self) -> Instant {
         loop {
             let asked_at = Instant::now();
@@ -48,7 +51,8 @@ impl Election {
         }
     }
 
-    /// Renews the Lease, and returns before another operator can take it.
+    /// Keeps renewing the Lease. If renewal fails for too long, returns before another operator can
+    /// acquire the Lease.
     pub async fn keep_renewing(&mut self, mut renewed_at: Instant) {
         loop {
             sleep(RETRY_PERIOD).await;
@@ -59,7 +63,7 @@ impl Election {
         }
     }
 
-    /// Lets the next operator begin at once.
+    /// Releases the Lease, so that another operator can take over immediately.
     pub async fn release(&self) -> Result<()> {
         let lease = self.kube.get(LEASE, OPERATOR).await?;
         if let Some(mut lease) = lease.filter(|it| it["spec"]["holderIdentity"] == self.identity) {

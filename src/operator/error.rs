@@ -1,4 +1,4 @@
-//! Why a step of the operator failed. The next reconciliation repeats the step.
+//! The operator's error type. A step that fails is retried by the next reconciliation.
 
 use regent_rpc::client::CallError;
 
@@ -26,14 +26,14 @@ impl Error {
         Self::Other(text.to_string())
     }
 
-    /// The HTTP status, if the API server has answered.
+    /// Returns the HTTP status code if the error is a response from the API server.
     pub fn code(&self) -> Option<u16> {
         let Self::Kube(error) = self else { return None };
         let kube::Error::Api(status) = &**error else { return None };
         Some(status.code)
     }
 
-    /// The object exists already, or has changed since it was read.
+    /// Returns true if the object already exists, or has changed since it was read.
     pub fn is_conflict(&self) -> bool {
         self.code() == Some(409)
     }

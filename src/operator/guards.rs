@@ -1,7 +1,9 @@
-//! Finalizers on the objects that databases need: their Coordinator, and the operator's own rights.
+//! Manages finalizers on the objects that databases depend on: their `Coordinator` resource and the
+//! operator's own RoleBinding.
 //!
-//! Kubernetes deletes the objects of a namespace in no order. A RoleBinding that is being deleted still
-//! grants its rights, so its finalizer lets the operator remove all others first.
+//! Kubernetes deletes the objects of a namespace in arbitrary order. A RoleBinding that is being
+//! deleted still grants its permissions, so its finalizer lets the operator clean up everything
+//! else first.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +14,18 @@ use crate::api::{COORDINATOR, Kube, POSTGRES, ROLE_BINDING};
 use crate::error::Result;
 use crate::object::{has_finalizer, is_deleted, name, text};
 
-/// The finalizer of a `Postgres`.
+/// Finalizer that keeps a `Postgres` resource until its pods have been stopped in order.
 pub const VOLUMES: &str = "regent.example.org/volumes";
-/// The chart's admission policy refuses the deletion of a Coordinator that has it.
+/// Finalizer on objects that databases still use. The Helm chart's admission policy refuses to
+/// delete a `Coordinator` that has it.
 pub const IN_USE: &str = "regent.example.org/in-use";
 
 #[derive(Default)]
 pub struct InUseFinalizers {
-    /// The RoleBinding of the operator in each watched namespace. `None`: its rights are cluster-wide.
+    /// Name of the operator's RoleBinding in each watched namespace. `None` if its permissions are
+    /// cluster-wide.
     binding: Option<String>,
-    /// Whether it has the finalizer, by namespace.
+    /// Whether the RoleBinding has the finalizer, by namespace.
     binding_has_finalizer: Mutex<BTreeMap<String, bool>>,
 }
 
@@ -36,15 +40,17 @@ pub fn dependent_databases<'a>(databases: &'a [Value], coordinator: &Value) -> V
     databases.iter().filter(uses).map(name).collect()
 }
 
-/// `paused` is the way to delete a Coordinator on purpose. An object that is being deleted takes no new
-/// finalizer.
+/// Returns true if the `Coordinator` should have the in-use finalizer. Setting `spec.paused` lifts
+/// the protection, to allow a deliberate deletion. Kubernetes allows no new finalizer on an object
+/// that is being deleted.
 fn is_guarded(databases: &[Value], coordinator: &Value) -> bool {
     !dependent_databases(databases, coordinator).is_empty()
         && coordinator["spec"]["paused"] != true
         && (!is_deleted(coordinator) || has_finalizer(coordinator, IN_USE))
 }
 
-/// A deleted Coordinator works on while databases use it.
+/// Returns true if the `Coordinator` is being deleted and no longer has the in-use finalizer. Until
+/// then it keeps running for its databases.
 pub fn is_gone(coordinator: &Value) -> bool {
     is_deleted(coordinator) && !has_finalizer(coordinator, IN_USE)
 }
@@ -54,7 +60,8 @@ impl InUseFinalizers {
         Self { binding, ..Self::default() }
     }
 
-    /// At rest it sends no request. The rights come first and go last.
+    /// Adds or removes the in-use finalizers of a namespace, and sends no request if nothing has
+    /// changed. The RoleBinding's finalizer is added first and removed last.
     pub async fn update(&self, kube: &Kube) -> Result<()> {
         let databases = kube.list_cached(POSTGRES).await?;
         let is_needed = databases.iter().any(needs_operator);

@@ -1,4 +1,4 @@
-//! The life of the process in its pod: the port for probes and metrics, and the signal to stop.
+//! Serves the operator's health probes and metrics over HTTP, and waits for the shutdown signal.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 
-/// Answers probes in the background. They do not depend on the API server, because a restart would not help.
+/// Serves probes and metrics in the background. The probes ignore the state of the API server,
+/// because restarting the operator would not fix it.
 pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> Result<()> {
     let listener = TcpListener::bind(address)
         .await

@@ -1,7 +1,8 @@
-//! The Kubernetes operator of Regent (docs/adr/0040).
+//! Regent's Kubernetes operator (docs/adr/0040).
 //!
-//! It makes pods, volumes, certificates and declarations, and asks for switchovers. It never begins a
-//! failover, and never answers an approval request: the nodes decide, also while the operator is away.
+//! The operator creates pods, volumes, TLS certificates and service declarations, and requests
+//! switchovers. It never starts a failover or answers an approval request. The coordinators decide
+//! failovers, even while the operator is down.
 #![recursion_limit = "256"]
 
 mod api;

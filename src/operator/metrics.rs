@@ -1,4 +1,4 @@
-//! The operator's own metrics. docs/kubernetes.md lists them.
+//! The operator's own Prometheus metrics, which are listed in docs/kubernetes.md.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,15 +10,16 @@ use serde_json::Value;
 
 use crate::object::{items, name, text};
 
-/// A resource that has not been reconciled for this long is gone.
+/// A resource that has not been reconciled for this long is assumed to be deleted, and its metrics
+/// are dropped.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct Metrics {
     pub is_leader: AtomicBool,
-    /// The count and the time of reconciliations, by their labels.
+    /// Number and total duration of reconciliations, keyed by metric labels.
     reconciliations: Mutex<BTreeMap<String, (u64, Duration)>>,
-    /// The conditions that are true and those that are not, by the labels of their resource.
+    /// Each resource's status conditions and when they were recorded, keyed by metric labels.
     conditions: Mutex<BTreeMap<String, (Instant, Value)>>,
 }
 

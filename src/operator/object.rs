@@ -1,11 +1,13 @@
-//! Labels, and pure functions on objects of Kubernetes. A text that is absent reads as empty.
+//! Label names and pure functions for Kubernetes objects in JSON form. A missing string field reads
+//! as an empty string.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use regent_core::id::Locality;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// The value of [`MANAGED_BY`], and the name of the field manager and of the Lease.
+/// The operator's name, used as the value of the `MANAGED_BY` label, as the field manager, and as
+/// the name of the Lease.
 pub const OPERATOR: &str = "regent-operator";
 pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 pub const COMPONENT: &str = "app.kubernetes.io/component";
@@ -19,10 +21,12 @@ pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const DRAIN_TAINTS: [&str; 3] =
     ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted", "karpenter.sh/disruption"];
 
+/// Returns the string at a JSON pointer, or an empty string if there is none.
 pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
+/// Returns the array at a JSON pointer, or an empty slice if there is none.
 pub fn items<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
     object.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
@@ -63,19 +67,21 @@ pub fn owner_reference(owner: &Value) -> Value {
     })
 }
 
-/// Goes by labels, because claims and passwords outlive their resource.
+/// Returns true if two objects belong to the same resource. Labels are compared instead of owner
+/// references, because volume claims and passwords outlive their resource.
 pub fn have_same_owner(one: &Value, other: &Value) -> bool {
     [MANAGED_BY, POSTGRES_LABEL].iter().all(|key| label(one, key) == label(other, key))
 }
 
-/// Short enough for a label.
+/// Returns a hash of a JSON value that is short enough for a label.
 pub fn digest(value: &Value) -> String {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
     Sha256::digest(sorted.to_string())[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Of the parts that the operator applies. A new status does not change it.
+/// Returns a hash of the parts of an object that the operator applies. Status updates do not change
+/// it.
 pub fn content_digest(object: &Value) -> String {
     let metadata = ["labels", "annotations", "ownerReferences"].map(|it| &object["metadata"][it]);
     let content = ["spec", "data", "rules", "subjects"].map(|it| &object[it]);
@@ -86,7 +92,7 @@ pub fn secret_text(secret: &Value, key: &str) -> Option<String> {
     String::from_utf8(BASE64_STANDARD.decode(secret["data"][key].as_str()?).ok()?).ok()
 }
 
-/// The field `data` of a Secret.
+/// Builds the base64-encoded `data` field of a Secret.
 pub fn secret_data(entries: &[(&str, &str)]) -> Value {
     entries.iter().map(|(key, text)| (*key, BASE64_STANDARD.encode(text))).collect()
 }
@@ -99,13 +105,14 @@ pub fn locality(worker: &Value) -> Locality {
     }
 }
 
-/// Whether a drain is announced. `NotReady` is no such sign: it only says that the API server hears nothing.
+/// Returns true if a Kubernetes node is cordoned or tainted for a drain. `NotReady` does not count,
+/// because it only means that the API server has lost contact with the kubelet.
 pub fn is_draining(worker: &Value) -> bool {
     worker["spec"]["unschedulable"] == true
         || items(worker, "/spec/taints").iter().any(|it| DRAIN_TAINTS.contains(&text(it, "/key")))
 }
 
-/// The bytes of a quantity such as `10Gi` or `1.5T`.
+/// Converts a Kubernetes quantity such as `10Gi` or `1.5T` to bytes.
 pub fn quantity_bytes(quantity: &str) -> Option<u64> {
     let number = quantity.trim_end_matches(char::is_alphabetic);
     let unit = &quantity[number.len()..];
@@ -117,7 +124,7 @@ pub fn quantity_bytes(quantity: &str) -> Option<u64> {
     Some((number.parse::<f64>().ok()? * factor) as u64)
 }
 
-/// Drops the fields that `json!` has made of `None`.
+/// Recursively removes null fields, which `json!` produces for `None`.
 pub fn without_nulls(value: Value) -> Value {
     match value {
         Value::Object(fields) => fields
@@ -130,7 +137,8 @@ pub fn without_nulls(value: Value) -> Value {
     }
 }
 
-/// Whether `present` has all of `wanted`. The API server adds defaults, and omits empty values.
+/// Returns true if `present` has every field of `desired` with the same value. Equality would be
+/// too strict, because the API server adds defaults and omits empty values.
 pub fn contains(present: &Value, desired: &Value) -> bool {
     match desired {
         Value::Object(fields) => fields.iter().all(|(key, it)| contains(&present[key], it)),

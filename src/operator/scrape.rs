@@ -1,4 +1,5 @@
-//! Reads the metrics of a pod, which say what its process has loaded.
+//! Scrapes a pod's metrics, from which the operator learns what the pod's process has loaded, such
+//! as a CA bundle.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::net::TcpStream;
 use crate::object::{items, text};
 
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Enough for the metrics of a node with a thousand services.
+/// Size limit of a response. It is enough for a coordinator with a thousand services.
 const MAX_PAGE_BYTES: u64 = 16 << 20;
 
 pub fn metrics_port(pod: &Value) -> Option<u16> {
@@ -30,7 +31,7 @@ pub async fn metrics(pod: &Value) -> Option<String> {
     tokio::time::timeout(SCRAPE_TIMEOUT, ask).await.ok()?
 }
 
-/// The value of the first label of a metric.
+/// Returns the value of the first label of `metric` in a Prometheus text page.
 pub fn first_label_value<'a>(page: &'a str, metric: &str) -> Option<&'a str> {
     page.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix('{')?.split('"').nth(1))
 }

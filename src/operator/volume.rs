@@ -1,4 +1,5 @@
-//! What a claim of a node or an instance needs so that it follows the field `storage`.
+//! Reconciles the PersistentVolumeClaim of a coordinator or an instance with the resource's
+//! `storage` field.
 
 use serde_json::{Value, json};
 
@@ -7,11 +8,12 @@ use crate::error::Result;
 use crate::object::{items, name, quantity_bytes, text};
 use crate::workload::{STORAGE_DIGEST, Storage};
 
-/// Why a bound claim is not as wanted.
+/// The reason why a bound PersistentVolumeClaim does not have the requested size.
 #[derive(Debug, PartialEq)]
 pub enum ResizeBlocker {
     Waits(String),
-    /// The text follows the name of the field `size`.
+    /// The size cannot be applied. The caller prefixes the message with the path of the `size`
+    /// field.
     Refused(String),
 }
 
@@ -22,7 +24,8 @@ fn requested_size(claim: &Value) -> &str {
     text(claim, "/spec/resources/requests/storage")
 }
 
-/// A field of the claim that Kubernetes lets no one change, and that differs.
+/// Returns the name and current value of an immutable field of the claim that differs from
+/// `storage`.
 fn immutable_difference(claim: &Value, storage: &Storage) -> Option<(&'static str, String)> {
     let class = text(claim, "/spec/storageClassName");
     let mode = items(claim, "/spec/accessModes").first().and_then(Value::as_str)?;
@@ -32,7 +35,8 @@ fn immutable_difference(claim: &Value, storage: &Storage) -> Option<(&'static st
     storage.access_mode.as_ref().filter(|it| *it != mode).map(|_| ("accessMode", mode.to_owned()))
 }
 
-/// A claim that has never had a volume, and was made from another `storage`. A new one costs no data.
+/// Returns true if the claim has never had a volume and was created from different `storage`
+/// settings. Such a claim can be recreated without losing data.
 pub fn is_outdated_unbound(claim: &Value, storage: &Storage) -> bool {
     let spec = &claim["spec"];
     claim["status"]["phase"] == "Pending"
@@ -46,7 +50,8 @@ pub fn is_outdated_unbound(claim: &Value, storage: &Storage) -> bool {
         )
 }
 
-/// For a bound claim that keeps a former value. The text follows the name of the field `storage`.
+/// Returns a message if a bound claim differs from `storage` in an immutable field. The caller
+/// prefixes the message with the path of the `storage` field.
 pub fn immutable_field_message(claim: &Value, storage: &Storage) -> Option<String> {
     let (field, value) = immutable_difference(claim, storage)?;
     Some(format!(
@@ -55,7 +60,9 @@ pub fn immutable_field_message(claim: &Value, storage: &Storage) -> Option<Strin
     ))
 }
 
-/// `Ok(true)`: the request must change. Since Kubernetes 1.34 it may fall, while it exceeds the capacity.
+/// Returns whether the claim's requested size must change, or an error if the volume would have to
+/// shrink. Since Kubernetes 1.34 the request may be lowered, as long as it exceeds the current
+/// capacity.
 fn needs_resize(claim: &Value, size: &str) -> Result<bool, String> {
     let (requested, capacity) = (requested_size(claim), text(claim, "/status/capacity/storage"));
     if quantity_bytes(size) >= quantity_bytes(requested)
@@ -74,7 +81,7 @@ fn needs_resize(claim: &Value, size: &str) -> Result<bool, String> {
     })
 }
 
-/// Lets a bound claim ask for `size`.
+/// Requests `size` for a bound claim. Returns `None` once the volume has that size.
 pub async fn resize(kube: &Kube, claim: &Value, size: &str) -> Result<Option<ResizeBlocker>> {
     let refused =
         |why: String| Ok(Some(ResizeBlocker::Refused(format!("{why}. Or {REPLACE_CLAIMS_HINT}"))));

@@ -1,4 +1,4 @@
-//! The parts that the pods and volumes of nodes and of instances share.
+//! Manifest parts shared by the pods and volumes of coordinators and database instances.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,8 @@ pub fn free_form(_: &mut SchemaGenerator) -> Schema {
 }
 
 impl PodTemplate {
-    /// The part that also fits pods without a database.
+    /// Returns the subset of the template that also applies to pods without a database: scheduling,
+    /// image pulling and the user id.
     pub fn placement(&self) -> Self {
         let Self { node_selector, tolerations, image_pull_secrets, image_pull_policy, .. } =
             self.clone();
@@ -70,7 +71,8 @@ impl PodTemplate {
         }
     }
 
-    /// Adds the fields to the `template` of a StatefulSet or a Deployment. The operator's labels stay.
+    /// Merges these fields into the pod `template` of a StatefulSet or Deployment. The operator's
+    /// own labels and annotations take precedence.
     pub fn merge_into(&self, template: &mut Value) {
         let own = json!(self);
         let fields = |key: &str| own[key].as_object().into_iter().flatten();
@@ -117,7 +119,8 @@ impl PodTemplate {
     }
 }
 
-/// The annotation of a claim with [`Storage::digest`]. It also tells when a field was removed.
+/// Claim annotation with the digest of the `Storage` settings that the claim was created from. It
+/// also reveals when a field was removed.
 pub const STORAGE_DIGEST: &str = "regent.example.org/storage";
 
 impl Storage {
@@ -135,8 +138,8 @@ pub fn claim(mut metadata: Value, storage: &Storage) -> Value {
     }})
 }
 
-/// One pod that returns while the operator is away, and changes only when it is deleted. `selector` has
-/// labels.
+/// Builds a StatefulSet with one pod, so that Kubernetes recreates the pod even while the operator
+/// is down. Template changes apply only when the pod is deleted. `selector` is a map of labels.
 pub fn stateful_set(metadata: Value, selector: Value, template: Value) -> Value {
     json!({ "metadata": metadata, "spec": {
         "replicas": 1,
@@ -148,7 +151,8 @@ pub fn stateful_set(metadata: Value, selector: Value, template: Value) -> Value 
     }})
 }
 
-/// Why the API server refuses the pods of a Deployment, such as for a quota.
+/// Returns a message if the API server refuses to create a Deployment's pods, for example because
+/// of a quota.
 pub fn pod_creation_failure(deployment: &Value) -> Option<String> {
     let is_failure = |it: &&Value| it["type"] == "ReplicaFailure" && it["status"] == "True";
     let failure = items(deployment, "/status/conditions").iter().find(is_failure)?;
@@ -158,7 +162,8 @@ pub fn pod_creation_failure(deployment: &Value) -> Option<String> {
     ))
 }
 
-/// With [`container_security`] it meets the standard `restricted`.
+/// Returns the pod's security context. Together with `container_security`, it meets the
+/// `restricted` Pod Security Standard.
 pub fn pod_security(uid: u32) -> Value {
     json!({
         "runAsNonRoot": true, "runAsUser": uid, "runAsGroup": uid, "fsGroup": uid,
@@ -176,7 +181,8 @@ pub fn container_security() -> Value {
     })
 }
 
-/// Without these, Kubernetes evicts a healthy pod five minutes after its worker has lost the API server.
+/// Returns tolerations for unreachable Kubernetes nodes. Without them, Kubernetes evicts a healthy
+/// pod five minutes after its kubelet loses contact with the API server.
 pub fn tolerations() -> Value {
     let keys = ["node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"];
     keys.iter()
@@ -184,7 +190,8 @@ pub fn tolerations() -> Value {
         .collect()
 }
 
-/// The `affinity` of pods with these labels: never two on one worker, and in different zones if possible.
+/// Returns an `affinity` that puts the pods with these labels on different Kubernetes nodes, and in
+/// different zones if possible.
 pub fn anti_affinity(selector: Value) -> Value {
     let apart = |key| json!({ "labelSelector": { "matchLabels": selector }, "topologyKey": key });
     json!({ "podAntiAffinity": {

@@ -1,4 +1,5 @@
-//! What the shells and the simulator plug in and get out: network, sink of effects, status.
+//! The interface between Raft and its users, the coordinator and the simulator: the network
+//! transport, the receiver of applied entries, and the status and error types.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,22 +12,22 @@ use regent_core::id::{Locality, NodeId, Revision};
 use regent_core::state::ReplicatedState;
 use serde::{Deserialize, Serialize};
 
-/// A unary Raft call. The numbers go over the wire.
+/// The kind of a unary Raft RPC. The numeric values are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum RpcKind {
-    /// Asks for a vote.
+    /// Requests a vote.
     Vote = 1,
-    /// Asks whether a vote would be given; changes nothing.
+    /// Asks whether a vote would be granted, without changing any state.
     PreVote = 2,
-    /// Appends entries (fallback when no stream is open; heartbeats).
+    /// Sends a heartbeat, or appends entries when no replication stream is available.
     Append = 3,
-    /// Hands leadership over.
+    /// Transfers leadership to the receiver.
     TransferLeader = 4,
 }
 
 impl RpcKind {
-    /// Reads the number of the wire.
+    /// Parses the numeric wire value. Returns `None` if it is unknown.
     pub fn from_wire(kind: u32) -> Option<Self> {
         [Self::Vote, Self::PreVote, Self::Append, Self::TransferLeader]
             .into_iter()
@@ -45,29 +46,30 @@ impl std::fmt::Display for RpcKind {
     }
 }
 
-/// What the membership says about a node; replicated by Raft itself.
+/// A coordinator's addresses and location, as stored in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMember {
-    /// `host:port` of its gRPC port.
+    /// `host:port` of the coordinator's gRPC listener.
     pub address: String,
-    /// `host:port` of its HTTP port (metrics, health).
+    /// `host:port` of the coordinator's HTTP listener, for metrics and health checks.
     pub http_address: String,
-    /// Where it runs.
+    /// The region and zone in which the coordinator runs.
     pub locality: Locality,
-    /// For people.
+    /// A human-readable name.
     pub label: String,
 }
 
-/// A call did not get an answer that means anything.
+/// A Raft RPC did not receive a usable response.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct TransportError(pub String);
 
-/// The network among nodes. Bodies are opaque here. An implementation must make sure that the
-/// answer comes from the node with that id (certificate), and must not answer "unreachable" at once
-/// for ever: openraft would spin.
+/// Carries opaque Raft messages between coordinators.
+///
+/// An implementation must verify by TLS certificate that a response comes from the requested
+/// coordinator. It must not keep failing immediately, because openraft would retry in a busy loop.
 pub trait Transport: Send + Sync + 'static {
-    /// One call, answered within `ttl`.
+    /// Makes one unary call, which must finish within `ttl`.
     fn call(
         &self,
         to: NodeId,
@@ -77,8 +79,8 @@ pub trait Transport: Send + Sync + 'static {
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// Pipelined replication: answers come back in the order of the requests. `None` when this
-    /// network has no streams; then [`RpcKind::Append`] is used.
+    /// Opens a pipelined replication stream, whose responses arrive in request order. Returns
+    /// `None` if this transport has no streams, in which case [`RpcKind::Append`] is used.
     #[allow(clippy::type_complexity)]
     fn stream_append(
         &self,
@@ -92,8 +94,8 @@ pub trait Transport: Send + Sync + 'static {
         >,
     >;
 
-    /// Sends a whole snapshot: `head` (vote and meta), then `data` in chunks as the network likes.
-    /// `ttl` is for all of it, and already grows with its size.
+    /// Sends a whole snapshot: first `head` (the vote and metadata), then `data` in chunks of any
+    /// size. `ttl` limits the whole transfer, and is already scaled to its size.
     fn snapshot(
         &self,
         to: NodeId,
@@ -104,80 +106,81 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 }
 
-/// Hears what was applied, in order. Called with the state locked for writing: an implementation
-/// only hands things on.
+/// Receives every applied entry, in order. It is called with the state locked for writing, so an
+/// implementation should only forward the event.
 pub trait ApplyListener: Send + Sync + 'static {
     /// An entry was applied; `state` is the state after it.
     fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry);
-    /// The whole state was replaced (snapshot installed, or read at start).
+    /// The whole state was replaced, because a snapshot was installed or was loaded at startup.
     fn installed(&self, state: &ReplicatedState);
 }
 
-/// Why a proposal, read or membership change was not done.
+/// The reason why a proposal, read or membership change failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConsensusError {
-    /// This node does not lead; `leader` is where to go, if known.
+    /// This coordinator is not the Raft leader.
     #[error("this coordinator is not the leader")]
     NotLeader {
-        /// The leader, as far as this node knows.
+        /// The current leader, if this coordinator knows it.
         leader: Option<(NodeId, RaftMember)>,
     },
-    /// The leader has not heard from a quorum lately: it may be deposed.
+    /// The leader has had no recent response from a quorum, and may have been replaced.
     #[error("no quorum answers")]
     NoQuorum,
     /// No answer within the deadline; the proposal may still take effect.
     #[error("no answer in time; the outcome is unknown, so the change may still take effect")]
     Unknown,
-    /// Too many proposals are under way.
+    /// Too many proposals are in progress.
     #[error("too many changes are already waiting to be written to the Raft log")]
     Overloaded,
-    /// The disk is full or failing: nothing is acknowledged until it heals.
+    /// The disk is full or failing. Nothing is acknowledged until it recovers.
     #[error("storage: {0}")]
     Storage(String),
-    /// A membership change that must not be (not caught up, would lose the quorum, another one is
-    /// under way, unknown node).
+    /// A membership change was refused, for example because the member is unknown or lagging, the
+    /// quorum would be lost, or another change is in progress.
     #[error("{0}")]
     Membership(String),
-    /// The node is shutting down or consensus stopped for good.
+    /// The coordinator is shutting down, or Raft has stopped permanently.
     #[error("Raft has stopped on this coordinator: {0}")]
     Stopped(String),
 }
 
-/// What consensus looks like from this node.
+/// The state of Raft as this coordinator sees it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsensusStatus {
-    /// This node.
+    /// This coordinator's id.
     pub id: NodeId,
-    /// Its Raft term.
+    /// This coordinator's current Raft term.
     pub term: u64,
-    /// The leader, as far as this node knows.
+    /// The current leader, if this coordinator knows it.
     pub leader: Option<NodeId>,
-    /// Whether openraft calls this node leader. An isolated leader still says yes: decide nothing
-    /// by it.
+    /// Whether openraft considers this coordinator the leader. Do not base decisions on it, because
+    /// it stays true on a partitioned leader.
     pub is_leader: bool,
-    /// "leader", "follower", "learner", "candidate", "stopped".
+    /// One of "leader", "follower", "learner", "candidate" and "stopped".
     pub role: &'static str,
-    /// Last entry in the log.
+    /// Revision of the last entry in the Raft log.
     pub last_log: Revision,
-    /// Last entry applied.
+    /// Revision of the last applied entry.
     pub applied: Revision,
-    /// Last entry in the newest snapshot.
+    /// Revision of the last entry in the newest snapshot.
     pub snapshot: Revision,
-    /// Members with their data; `true` for voters.
+    /// All members. The flag is true for voters.
     pub members: Vec<(NodeId, RaftMember, bool)>,
-    /// On the leader: the last entry each other member is known to hold.
+    /// On the leader, the last revision that each other member is known to have stored.
     pub matched: Vec<(NodeId, Revision)>,
-    /// What is wrong with storage; empty when it is well.
+    /// Describes a storage failure. Empty if storage is healthy.
     pub storage_problem: String,
-    /// What is wrong and stops nothing, for people: nothing may be refused, and no leadership given
-    /// up, because of it.
+    /// Describes non-blocking problems for operators. They are never a reason to refuse a request
+    /// or to give up leadership.
     pub warning: String,
-    /// Whether a joint configuration is in force (a change was interrupted).
+    /// True if a joint configuration is in effect, as after an interrupted membership change.
     pub is_joint_config: bool,
 }
 
 impl ConsensusStatus {
-    /// What people should hear about: what stops this node's storage, or else what does not.
+    /// Returns the message to show to operators: the storage failure if there is one, and otherwise
+    /// the warning.
     pub fn operator_message(&self) -> &str {
         if self.storage_problem.is_empty() { &self.warning } else { &self.storage_problem }
     }

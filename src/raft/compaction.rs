@@ -1,5 +1,6 @@
-//! What a node does by itself, a few times a second: snapshots, purges, and getting out of the way
-//! when its disk is full.
+//! Background maintenance that each coordinator runs several times per second. It takes Raft
+//! snapshots, purges old log entries, finishes interrupted membership changes, and gives up
+//! leadership when the disk is full.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -11,26 +12,26 @@ use crate::api::ConsensusError;
 use crate::consensus::{Consensus, ConsensusInner, from_fatal_error};
 use crate::runtime::next_aligned_instant;
 
-/// How often it looks. A snapshot that is due may wait this long.
+/// Interval between maintenance rounds. A snapshot that is due may be delayed this long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An interrupted membership change is finished after this long; one that is under way takes a
-/// few rounds of the network only.
+/// A joint configuration that lasts this long is treated as an interrupted membership change. A
+/// normal change takes only a few round trips.
 const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A snapshot is asked for again when nothing came of it for this long.
+/// A snapshot is requested again if none has appeared after this long.
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 struct CompactionState {
     joint_since: Option<Instant>,
-    /// When a snapshot was asked for, and what the newest one covered then.
+    /// When a snapshot was last requested, and the last index of the newest snapshot at that time.
     snapshot_requested: Option<(Instant, Option<u64>)>,
     had_disk_problem: bool,
     purged_index: Option<u64>,
 }
 
-/// Looks after the node until it stops.
+/// Runs the maintenance rounds until Raft stops.
 pub(crate) async fn run(inner: Weak<ConsensusInner>, origin: Instant) {
     let mut memory = CompactionState::default();
     loop {
@@ -45,8 +46,9 @@ pub(crate) async fn run(inner: Weak<ConsensusInner>, origin: Instant) {
     }
 }
 
-/// A node whose log has failed stops for good: what is on its disk is in doubt until it is read
-/// again from the start. The engine learns of it by itself only when it next waits for a write.
+/// Stops Raft permanently and returns true if the log has failed, because the disk contents are
+/// uncertain until a restart reads them again. openraft itself would notice the failure only when
+/// it next waits for a write.
 async fn stop_if_log_failed(inner: &ConsensusInner) -> bool {
     let failed = inner.log.fatal_error();
     if failed.is_empty() || inner.raft.metrics().borrow_watched().running_state.is_err() {
@@ -60,7 +62,8 @@ async fn stop_if_log_failed(inner: &ConsensusInner) -> bool {
     true
 }
 
-/// A node that cannot write must not campaign; one that leads hands leadership to one that can.
+/// Prevents a coordinator that cannot write its log from campaigning, and transfers leadership away
+/// if it is the leader.
 async fn check_disk(inner: &ConsensusInner, memory: &mut CompactionState) {
     let problem = inner.log.storage_problem();
     inner.update_campaigning();
@@ -90,9 +93,9 @@ async fn check_disk(inner: &ConsensusInner, memory: &mut CompactionState) {
     }
 }
 
-/// Takes a snapshot when enough has been logged since the last one, and drops the log before it,
-/// as far as the snapshot before that reaches: should the newest file be damaged, that one and the
-/// log behind it are the whole state. So the log holds one interval of snapshots more.
+/// Takes a snapshot when enough entries have accumulated, and purges the log up to the previous
+/// snapshot at most. If the newest snapshot is damaged, the previous snapshot and the remaining log
+/// still contain the whole state.
 async fn compact(inner: &ConsensusInner, memory: &mut CompactionState) {
     let snapshot = inner.raft.metrics().borrow_watched().snapshot.map(|id| id.index());
     let (entries, bytes) = inner.log.size_above(snapshot);
@@ -113,7 +116,8 @@ async fn compact(inner: &ConsensusInner, memory: &mut CompactionState) {
         memory.snapshot_requested = None;
     }
     let Some(snapshot) = snapshot else { return };
-    // The lock is held while a snapshot is written, and this task must not wait for the disk.
+    // Use `try_lock`, because the lock is held while a snapshot is written and this task must not
+    // wait for the disk.
     let Some(fallback) = inner.machine.snapshots.try_lock().and_then(|it| it.fallback) else {
         return;
     };
@@ -131,7 +135,7 @@ async fn compact(inner: &ConsensusInner, memory: &mut CompactionState) {
     }
 }
 
-/// Finishes a membership change that its proposer left half-way.
+/// Finishes a membership change that was interrupted in its joint configuration.
 async fn finish_interrupted_change(inner: &ConsensusInner, memory: &mut CompactionState) {
     let (leads, joint) = {
         let metrics = inner.raft.server_metrics();
@@ -147,7 +151,7 @@ async fn finish_interrupted_change(inner: &ConsensusInner, memory: &mut Compacti
     if since.elapsed() < JOINT_CONFIG_TIMEOUT {
         return;
     }
-    // Held by a change that is under way: then it is not interrupted.
+    // If the lock is held, the change is still running and was not interrupted.
     let Ok(_guard) = inner.membership_lock.try_lock() else { return };
     memory.joint_since = None;
     match inner.finish_joint_locked().await {
@@ -162,7 +166,8 @@ impl Consensus {
     /// Takes a snapshot now and waits until it is on disk.
     ///
     /// # Errors
-    /// [`ConsensusError::Unknown`] when it was not within a minute.
+    /// [`ConsensusError::Unknown`] if this takes longer than `snapshot_timeout` (one minute by
+    /// default).
     pub async fn snapshot_now(&self) -> Result<(), ConsensusError> {
         let inner = &self.inner;
         let mut metrics = inner.raft.metrics();

@@ -1,6 +1,5 @@
-//! What a consensus node is started with, and why it may refuse to start.
-//!
-//! Every bound is named here with its reason; nothing else in this crate invents one.
+//! The settings of a Raft member, with the reason for each limit, and the errors that can prevent
+//! its start.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,67 +7,69 @@ use std::time::Duration;
 use regent_core::id::NodeId;
 use regent_core::timing::Timing;
 
-/// How the parts that block (disk flushes, encoding a snapshot) are run.
+/// Selects how blocking work, such as disk flushes and snapshot encoding, is run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RunMode {
-    /// On threads of their own, so that the runtime never stalls. Production.
+    /// On dedicated threads, so that the async runtime never stalls. Used in production.
     #[default]
     Threads,
-    /// In tasks, so that a run is a function of its seed. Simulator and tests.
+    /// In async tasks, so that a run depends only on its seed. Used by the simulator and tests.
     Inline {
-        /// Shortest time a flush takes, in microseconds of the (virtual) clock.
+        /// Minimum simulated duration of a flush, in microseconds.
         flush_min_us: u64,
-        /// Longest time a flush takes.
+        /// Maximum simulated duration of a flush, in microseconds.
         flush_max_us: u64,
     },
 }
 
 impl RunMode {
-    /// In tasks, with flushes that take no time.
+    /// Runs blocking work in async tasks, with flushes that take no time.
     pub const INSTANT: Self = Self::Inline { flush_min_us: 0, flush_max_us: 0 };
 }
 
-/// Settings of one consensus node. [`ConsensusConfig::new`] gives the ones to ship.
+/// The Raft settings of one coordinator. [`ConsensusConfig::new`] returns the production defaults.
 #[derive(Clone, Debug)]
 pub struct ConsensusConfig {
-    /// This node; must be the id its data directory was made for.
+    /// This coordinator's id, which must match the id that its data directory was created for.
     pub id: NodeId,
-    /// The data directory; the log and the snapshots live below it.
+    /// The directory that contains the Raft log and the snapshots.
     pub dir: PathBuf,
-    /// Whether this directory had a log before: then a start that finds none is refused before one
-    /// is made, because an empty one has forgotten how this node voted.
+    /// True if this directory is known to have had a Raft log. Startup then fails if the log is
+    /// missing, because a new, empty log would forget how this coordinator voted.
     pub has_log: bool,
-    /// Heartbeat and election times; the same on every node (C6 is computed from it).
+    /// Heartbeat and election timeouts. They must be the same on every coordinator, because the
+    /// lease timing budget (C6) depends on them.
     pub timing: Timing,
-    /// Whether this node may vote and campaign from the start; see
+    /// Whether this coordinator may vote and campaign from startup. See
     /// [`crate::Consensus::set_votes_allowed`].
     pub votes_allowed: bool,
     /// How blocking work is run.
     pub mode: RunMode,
-    /// A snapshot is taken after this many bytes of log: bounds the replay at start.
+    /// Number of log bytes after which a snapshot is taken. This bounds the replay at startup.
     pub snapshot_after_bytes: u64,
-    /// A snapshot is taken after this many entries: bounds the replay at start.
+    /// Number of log entries after which a snapshot is taken. This bounds the replay at startup.
     pub snapshot_after_entries: u64,
-    /// Entries kept behind a snapshot, so that a member that was away briefly is sent log, not a
-    /// snapshot.
+    /// Number of entries kept although a snapshot contains them, so that a member that was briefly
+    /// unreachable can catch up without a snapshot.
     pub keep_entries: u64,
-    /// Bytes kept behind a snapshot, at most; whichever of the two is reached first counts.
+    /// Maximum total size of the entries kept under `keep_entries`. The stricter of the two limits
+    /// applies.
     pub keep_bytes: u64,
-    /// Proposals under way at once; one more is refused as overloaded. At 10,000/s this is what
-    /// piles up in 0.4 s, longer than any healthy round.
+    /// Maximum number of concurrent proposals; further ones are refused as overloaded. At 10,000
+    /// per second, the default fills in 0.4 s, which is longer than any healthy commit.
     pub max_proposals: usize,
-    /// Size of one file of the log.
+    /// Size of one log segment file.
     pub segment_bytes: u64,
-    /// Longest time a snapshot may take beside its way: to be made, decoded and saved. On its way
-    /// to another node it has the time of its bytes as well; see
-    /// `snapshot_travel`.
+    /// Time limit for building, decoding and saving a snapshot. For a network transfer,
+    /// `snapshot_transfer_timeout` adds time in proportion to the size.
     pub snapshot_timeout: Duration,
-    /// A learner is promoted only if it holds all but this many entries of the leader's log.
+    /// Maximum number of entries that a learner may lag behind the leader when it is promoted to
+    /// voter.
     pub promote_lag_entries: u64,
 }
 
 impl ConsensusConfig {
-    /// The shipped settings for node `id`.
+    /// Returns the production settings for coordinator `id`.
     pub fn new(id: NodeId, dir: impl Into<PathBuf>, timing: Timing) -> Self {
         Self {
             id,
@@ -77,7 +78,8 @@ impl ConsensusConfig {
             timing,
             votes_allowed: true,
             mode: RunMode::Threads,
-            // The log since the snapshot before the last one is in memory: two of these, at most.
+            // The log since the second-newest snapshot stays in memory, which is at most twice this
+            // amount.
             snapshot_after_bytes: 16 * 1024 * 1024,
             snapshot_after_entries: 100_000,
             keep_entries: 10_000,
@@ -90,35 +92,35 @@ impl ConsensusConfig {
     }
 }
 
-/// The slowest way between two nodes on which a snapshot is still expected to arrive, in bytes a
-/// second: a tenth of a 100 Mbit/s line, shared with everything else.
+/// The lowest bandwidth at which a snapshot transfer must still succeed: a tenth of a shared 100
+/// Mbit/s link.
 const SLOWEST_BYTES_PER_SECOND: u64 = 1024 * 1024;
 
 impl ConsensusConfig {
-    /// Longest time that a snapshot of `bytes` may take to another node. It grows with the size,
-    /// because every try begins anew: under a fixed limit a snapshot that is too large for it would
-    /// be sent again and again, and never arrive.
+    /// Returns the time limit for sending a snapshot of `bytes` to another coordinator. The limit
+    /// grows with the size because each attempt starts from the beginning, so a large snapshot
+    /// would never arrive under a fixed limit.
     pub(crate) fn snapshot_transfer_timeout(timeout: Duration, bytes: usize) -> Duration {
         timeout + Duration::from_millis(bytes as u64 * 1000 / SLOWEST_BYTES_PER_SECOND)
     }
 }
 
-/// Why a node did not start.
+/// The reason why Raft could not start on this coordinator.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The timing profile contradicts itself.
+    /// The timing settings contradict each other.
     #[error("timing profile: {0}")]
     Timing(#[from] regent_core::timing::TimingError),
-    /// A setting that consensus refuses.
+    /// openraft rejected a setting.
     #[error("settings: {0}")]
     Config(String),
-    /// The data directory could not be opened or read; the text says what and where.
+    /// The data directory could not be opened or read.
     #[error("storage: {0}")]
     Storage(String),
-    /// The newest snapshot does not decode into a state.
+    /// The newest snapshot could not be decoded.
     #[error("snapshot: {0}")]
     Snapshot(String),
-    /// The consensus engine refused what it found (log, vote and snapshot do not fit together).
+    /// openraft rejected the stored data, because the log, vote and snapshot are inconsistent.
     #[error("Raft: {0}")]
     Engine(String),
 }

@@ -1,9 +1,9 @@
-//! The [`Consensus`] handle: everything the rest of Regent may ask of Raft.
+//! Defines the [`Consensus`] handle, through which the rest of Regent uses Raft. This file covers
+//! startup, shutdown and proposals; `serve` answers other coordinators, `members` changes the
+//! membership, and `reads` implements linearizable reads.
 //!
-//! It must never let an `openraft` type out. A crate that instantiates openraft's generics compiles
-//! all of openraft, and a bump of its version must stay inside this crate. This file starts and
-//! stops a node, proposes and waits. `serve` answers other nodes, `members` changes the membership,
-//! and `reads` makes rounds for linearizable reads.
+//! The API exposes no `openraft` type, so that other crates do not compile openraft's generics and
+//! are unaffected by its upgrades.
 
 mod heartbeats;
 
@@ -45,7 +45,7 @@ use crate::store::{LOG_DIR, SNAPSHOT_DIR};
 use crate::types::{EntryBytes, Membership, Raft, SnapshotMeta, Types};
 use crate::{compaction, status, wire};
 
-/// A running consensus node; clones share it.
+/// A cloneable handle to this coordinator's running Raft instance.
 #[derive(Clone)]
 pub struct Consensus {
     pub(crate) inner: Arc<ConsensusInner>,
@@ -59,46 +59,50 @@ pub(crate) struct ConsensusInner {
     pub machine: Arc<StateMachineShared>,
     pub status: watch::Receiver<ConsensusStatus>,
     pub votes_allowed: AtomicBool,
-    /// Whether the engine was last told that it may campaign.
+    /// The last value given to openraft for whether it may start elections.
     pub campaigning_enabled: Mutex<bool>,
-    /// What the disk held when this node started.
+    /// The vote and log position that were on disk at startup.
     pub position_at_start: DurablePosition,
-    /// Held while a membership change is under way, so that two do not interleave.
+    /// Locked during a membership change, so that two changes cannot interleave.
     pub membership_lock: tokio::sync::Mutex<()>,
     proposal_permits: Semaphore,
     reads: mpsc::Sender<ReadIndexWaiter>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// openraft's settings for ours. Refused when they contradict each other.
+/// Translates Regent's settings into an openraft configuration. Fails if the settings contradict
+/// each other.
 fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, StartError> {
     config.timing.check()?;
     let timing = &config.timing;
     openraft::Config {
         cluster_name: "regent".into(),
         heartbeat_interval: timing.heartbeat_ms,
-        // `beats` sends a heartbeat at each second interval, unless the follower has just answered. The
-        // longest gap is 2.5 intervals. A follower campaigns after more than six.
+        // Regent's own heartbeat task sends a heartbeat every second interval, unless the follower
+        // has just answered. The longest gap is 2.5 intervals, and a follower campaigns only after
+        // more than six.
         enable_heartbeat: false,
         heartbeat_min_interval: Some(timing.heartbeat_ms / 2),
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
-        // A node that was cut off comes back without a higher term that would unseat the leader.
+        // With pre-vote, a coordinator that returns from a partition has no higher term that would
+        // depose the leader.
         enable_pre_vote: Some(true),
-        // A leader that restarts has lost the tail of its applied state: it must be elected anew.
+        // A restarted leader has lost the tail of its applied state, so it must be elected again.
         enable_leader_restore: Some(false),
-        // A follower that lost acknowledged entries is broken; silence about it loses data. The
-        // engine only asserts it in debug builds; `followers` enforces it.
+        // A follower that has lost acknowledged entries is broken, and ignoring that can lose data.
+        // openraft asserts this only in debug builds, so `followers` enforces it.
         allow_log_reversion: Some(false),
-        // A leader that is cut off from its quorum goes quiet now and then. Nodes that hear it, but
-        // are too few to help it, may then elect another leader (openraft #2080).
+        // A leader that has lost its quorum pauses its messages periodically. The minority that it
+        // still reaches can then help to elect another leader (openraft #2080).
         quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
-        // A member that comes back is tried again at once, then less and less often.
+        // Retry an unreachable member quickly at first, and then less often.
         backoff: Some("10ms 20ms 40ms ..500ms".into()),
-        // Snapshots and purges are decided by bytes, in `keeper`.
+        // `compaction` triggers snapshots and purges, because it also considers their size in
+        // bytes.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // A follower further behind than the log we keep needs a snapshot; up to there, log.
+        // A follower needs a snapshot only if it lags by more entries than the log retains.
         replication_lag_threshold: config.keep_entries.max(1_000),
         install_snapshot_timeout: config.snapshot_timeout.as_millis() as u64,
         removed_leader_step_down: openraft::StepDownPolicy::After(timing.election_min_ms),
@@ -109,8 +113,9 @@ fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, StartEr
     .map_err(|e| StartError::Config(e.to_string()))
 }
 
-/// The instant from which all timers count, so that they share their wake-ups. Outside a simulation it is a
-/// whole second of the wall clock, as for the node's own duties and for the other nodes.
+/// Returns the instant to which all timers are aligned, so that they share wake-ups. Outside a
+/// simulation it is a whole wall-clock second, which the coordinator's other tasks and the other
+/// coordinators also use.
 fn timer_origin(mode: RunMode) -> tokio::time::Instant {
     let now = tokio::time::Instant::now();
     let wall = std::time::UNIX_EPOCH.elapsed().ok().filter(|_| mode == RunMode::Threads);
@@ -118,7 +123,7 @@ fn timer_origin(mode: RunMode) -> tokio::time::Instant {
     now.checked_sub(passed).unwrap_or(now)
 }
 
-/// Opens the log and starts its driver. Without a log it makes one only where `presence` allows.
+/// Opens the Raft log and starts its writer. A missing log is created only if `presence` allows it.
 pub(crate) fn open_log(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
@@ -158,7 +163,7 @@ pub(crate) fn open_log(
     LogStore::new(writer, recovered).map_err(|e| storage(e.to_string()))
 }
 
-/// Reads the newest snapshot, or begins with an empty state.
+/// Loads the state machine from the newest snapshot, or starts with an empty state.
 fn open_machine(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
@@ -203,10 +208,10 @@ fn open_machine(
 
 impl Consensus {
     /// Opens the store, loads the newest snapshot, replays the committed log and joins the cluster.
-    /// [`Sink::installed`] is called with the snapshot's state before anything is applied.
+    /// [`ApplyListener::installed`] is called with the snapshot's state before anything is applied.
     ///
     /// # Errors
-    /// [`StartError`] names the setting or the file that is wrong.
+    /// [`StartError`] identifies the invalid setting or file.
     pub fn start(
         config: ConsensusConfig,
         transport: Arc<dyn Transport>,
@@ -279,38 +284,41 @@ impl Consensus {
         Ok(Self { inner })
     }
 
-    /// The replicated state. Hold the lock briefly: applying waits for it.
+    /// Returns the replicated state. Lock it only briefly, because the lock blocks new entries from
+    /// being applied.
     pub fn state(&self) -> Arc<RwLock<ReplicatedState>> {
         self.inner.machine.state.clone()
     }
 
-    /// What consensus looks like from this node. Role, leader, term and members are current at
-    /// once; the rest within 100 ms while entries are applied, and else within 200 ms.
+    /// Subscribes to this coordinator's Raft status. Role, leader, term and members are updated
+    /// immediately. The other fields are updated within 100 ms while entries are being applied, and
+    /// otherwise within 200 ms.
     pub fn status(&self) -> watch::Receiver<ConsensusStatus> {
         self.inner.status.clone()
     }
 
-    /// The status at this moment. [`Self::status`] can still lack a change of members that has returned.
+    /// Computes the status now. [`Self::status`] may not yet show a membership change that has just
+    /// returned.
     pub fn fresh_status(&self) -> ConsensusStatus {
         crate::status::current(&self.inner)
     }
 
-    /// What the log has done since the node started.
+    /// Returns the Raft log's statistics since startup.
     pub fn log_stats(&self) -> LogStats {
         self.inner.log.stats()
     }
 
-    /// The last applied revision, current at once.
+    /// Subscribes to the last applied revision, which is updated without delay.
     pub fn applied(&self) -> watch::Receiver<Revision> {
         self.inner.machine.applied.subscribe()
     }
 
-    /// Proposes one encoded `Entry`; answers when it is applied here. Entries of concurrent callers
-    /// are written, flushed and sent together.
+    /// Proposes one encoded `Entry`, and returns its reply once this coordinator has applied it.
+    /// Concurrent proposals are written, flushed and replicated together.
     ///
     /// # Errors
-    /// [`ConsensusError::Unknown`] after `deadline`: it may still take effect. All others: it has
-    /// not and will not.
+    /// [`ConsensusError::Unknown`] after `deadline`, in which case the entry may still take effect.
+    /// After any other error it never takes effect.
     pub async fn propose(&self, entry: Bytes, deadline: Duration) -> Result<Reply, ConsensusError> {
         self.inner.check_storage()?;
         let _permit =
@@ -324,15 +332,16 @@ impl Consensus {
             match answer.await {
                 Ok(Ok(written)) => Ok(written.data.0),
                 Ok(Err(error)) => Err(from_write_error(self.inner.config.id, error)),
-                // The engine dropped the request unanswered: it is stopping.
+                // openraft dropped the request without a reply, which means that it is stopping.
                 Err(_) => Err(ConsensusError::Unknown),
             }
         };
         tokio::time::timeout(deadline, work).await.unwrap_or(Err(ConsensusError::Unknown))
     }
 
-    /// A revision that covers everything acknowledged before this call (ReadIndex with a round
-    /// among a quorum; callers that arrive before the next round starts share it). Leader only.
+    /// Returns a revision that includes every write acknowledged before this call, using Raft's
+    /// ReadIndex. Callers that arrive before the next quorum round share that round. Works only on
+    /// the leader.
     ///
     /// # Errors
     /// [`ConsensusError::NotLeader`] with a hint, or [`ConsensusError::NoQuorum`].
@@ -341,22 +350,23 @@ impl Consensus {
         reads::request_read_index(&self.inner.reads, deadline).await
     }
 
-    /// On the leader: time since a quorum last acknowledged it, in milliseconds.
+    /// Returns the milliseconds since a quorum last acknowledged this leader. Returns `None` on
+    /// other coordinators, and before the first acknowledgement.
     pub fn quorum_ack_age_ms(&self) -> Option<u64> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leads = metrics.state.is_leader() && metrics.running_state.is_ok();
         if leads && metrics.membership_config.voter_ids().take(2).count() == 1 {
-            // This node alone is the quorum, so no other node acknowledges anything to it.
+            // The only voter is a quorum by itself, and receives no acknowledgements.
             return Some(0);
         }
         metrics.last_quorum_acked.filter(|_| leads).map(|at| status::millis_since(*at))
     }
 
-    /// Waits until `revision` is applied here.
+    /// Waits until this coordinator has applied `revision`.
     ///
     /// # Errors
-    /// [`ConsensusError::Unknown`] when it was not within `deadline`.
+    /// [`ConsensusError::Unknown`] if `deadline` passes first.
     pub async fn wait_applied(
         &self,
         revision: Revision,
@@ -389,13 +399,13 @@ impl Consensus {
 }
 
 impl ConsensusInner {
-    /// What is wrong with storage; empty when it is well.
+    /// Describes the current failure of log or snapshot storage. Empty if storage is healthy.
     pub(crate) fn storage_problem(&self) -> String {
         let log = self.log.storage_problem();
         if log.is_empty() { self.machine.snapshot_problem.lock().clone() } else { log }
     }
 
-    /// What is wrong and stops nothing; empty when all is well.
+    /// Describes non-blocking problems of the log and the followers. Empty if there are none.
     pub(crate) fn warning(&self) -> String {
         let (log, followers) = (self.log.warning(), self.followers.warning());
         if log.is_empty() || followers.is_empty() {
@@ -404,19 +414,20 @@ impl ConsensusInner {
         format!("{followers}; {log}")
     }
 
-    /// Refuses what would have to be written while the log cannot.
+    /// Returns an error while the Raft log cannot be written.
     pub(crate) fn check_storage(&self) -> Result<(), ConsensusError> {
         let problem = self.log.storage_problem();
         if problem.is_empty() { Ok(()) } else { Err(ConsensusError::Storage(problem)) }
     }
 }
 
-/// The engine has stopped for good.
+/// Converts a fatal openraft error, after which Raft has stopped permanently.
 pub(crate) fn from_fatal_error(error: Fatal<Types>) -> ConsensusError {
     ConsensusError::Stopped(error.to_string())
 }
 
-/// Why this node cannot do it: another node leads, or no node does, or the quorum is lost.
+/// Converts openraft's `ForwardToLeader` error into `NotLeader`, or into `NoQuorum` if the leader's
+/// lease has expired.
 pub(crate) fn from_forward_error(me: NodeId, to: ForwardToLeader<Types>) -> ConsensusError {
     if to.reason == ForwardReason::LeaseExpired {
         return ConsensusError::NoQuorum;
@@ -425,18 +436,19 @@ pub(crate) fn from_forward_error(me: NodeId, to: ForwardToLeader<Types>) -> Cons
     ConsensusError::NotLeader { leader }
 }
 
-/// Why a write was not done.
+/// Converts openraft's error for a failed write.
 pub(crate) fn from_write_error(me: NodeId, error: ClientWriteError<Types>) -> ConsensusError {
     match error {
         ClientWriteError::ForwardToLeader(to) => from_forward_error(me, to),
-        // It was in this node's log, which another leader cut; it may have committed elsewhere.
+        // A new leader truncated the entry from this coordinator's log, but it may have been
+        // committed elsewhere.
         ClientWriteError::LogEntryDiscarded(_) => ConsensusError::Unknown,
         ClientWriteError::ChangeMembershipError(e) => ConsensusError::Membership(e.to_string()),
         ClientWriteError::PreconditionFailed(e) => ConsensusError::Membership(e.to_string()),
     }
 }
 
-/// [`refused`], or the engine has stopped.
+/// Converts an openraft error that is either a failed write or a fatal error.
 pub(crate) fn from_raft_error(
     me: NodeId,
     error: RaftError<Types, ClientWriteError<Types>>,

@@ -1,10 +1,10 @@
-//! What a node's disk holds of its promises: its vote, and the log under that vote.
+//! Describes how far a coordinator's durable Raft state has advanced, so that a rolled-back disk
+//! can be detected.
 //!
-//! A promise is a vote that was given, or entries that were acknowledged. Both only grow: a vote is
-//! replaced by a higher one, and under one vote a log that agrees with that leader's is never cut.
-//! So promises are ordered by vote first and log second, and a disk that holds less than it once
-//! promised went back in time (protocol.md B). What is remembered here must be on the disk already,
-//! or a power cut would make an honest disk look like an old one.
+//! A vote is only replaced by a higher vote, and under one vote the entries that match the leader's
+//! log are never truncated. Positions are therefore ordered by vote and then by log, and a disk
+//! with a lower position than it once had was rolled back. A position is recorded only after it is
+//! flushed, or a power failure would look like a rollback.
 
 use openraft::raft::VoteResponse;
 use regent_core::id::{NodeId, Revision};
@@ -14,19 +14,19 @@ use crate::consensus::Consensus;
 use crate::types::{LogId, RaftVote, Types, revision_of};
 use crate::wire;
 
-/// Promises up to a point; the order of the fields is their order.
+/// A coordinator's vote and log position on disk. The field order defines the comparison order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DurablePosition {
     /// Term of the vote.
     pub term: u64,
-    /// The node that the vote was given to.
+    /// The coordinator that received the vote.
     pub leader: NodeId,
-    /// Last entry of the log that is known to agree with that leader's; 0: none is.
+    /// The last log entry that is known to match that leader's log, or 0 if there is none.
     pub last: Revision,
 }
 
 impl DurablePosition {
-    /// A vote, and the log up to `last`.
+    /// Builds a position from openraft's vote and last log id.
     pub(crate) fn from_vote_and_log(vote: Option<RaftVote>, last: Option<LogId>) -> Self {
         let (term, leader) =
             vote.map_or((0, 0), |vote| (vote.leader_id().term, vote.leader_id().node_id));
@@ -34,7 +34,8 @@ impl DurablePosition {
     }
 }
 
-/// What an answer to a call says that the answering node has promised; `None`: nothing new.
+/// Returns the position that a coordinator has promised by granting a vote in `answer`. Returns
+/// `None` for any other response.
 pub fn promised_position(kind: RpcKind, answer: &[u8]) -> Option<DurablePosition> {
     if kind != RpcKind::Vote {
         return None;
@@ -44,12 +45,13 @@ pub fn promised_position(kind: RpcKind, answer: &[u8]) -> Option<DurablePosition
 }
 
 impl Consensus {
-    /// What the disk held when this node started: all of it, what a later leader may cut as well.
+    /// Returns the position that was on disk at startup, including entries that a later leader may
+    /// truncate.
     pub fn position_at_start(&self) -> DurablePosition {
         self.inner.position_at_start
     }
 
-    /// What this node has promised and is on its disk.
+    /// Returns the vote and the acknowledged log position that are currently on disk.
     pub fn durable_position(&self) -> DurablePosition {
         self.inner.log.durable_position()
     }

@@ -1,7 +1,9 @@
-//! Backs off after failed elections, so that slow disks or starved CPUs do not prevent every election.
+//! Backs off after failed Raft elections, so that slow disks or starved CPUs do not make every
+//! election fail.
 //!
-//! openraft starts a new campaign after a fixed timeout, and a new term discards the votes that are still on
-//! their way. This module only delays campaigns and waits longer for votes. Raft is safe with any timing.
+//! openraft starts a new campaign after a fixed timeout, and the new term discards the votes that
+//! are still in transit. This module only delays campaigns and waits longer for votes, which cannot
+//! affect Raft's safety.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,21 +21,21 @@ const MAX_TERM_DOUBLINGS: u32 = 4;
 /// The wait for a vote reaches the same time, from the shortest election timeout.
 const MAX_VOTE_DOUBLINGS: u32 = 5;
 
-/// What this node knows of the recent elections.
+/// Tracks recent failed Raft elections, to compute how long to back off.
 pub(crate) struct ElectionBackoff {
     /// The longest election timeout.
     timeout: Duration,
     leaderless: Mutex<Option<LeaderlessTerm>>,
-    /// How often the wait for each member's vote has been doubled.
+    /// Number of times that the timeout for each member's vote has been doubled.
     doublings: Mutex<BTreeMap<NodeId, u32>>,
 }
 
-/// The present term, which has no leader so far.
+/// The current Raft term, while it has no leader.
 #[derive(Clone, Copy)]
 struct LeaderlessTerm {
     term: u64,
     began: Instant,
-    /// The terms directly before it that ended without a leader.
+    /// Number of consecutive earlier terms that ended without a leader.
     failed_count: u32,
 }
 
@@ -54,8 +56,8 @@ impl ElectionBackoff {
         };
     }
 
-    /// Whether this node may ask for pre-votes, and so end the present term. One failed election is an
-    /// ordinary split vote, which delays nothing.
+    /// True if this coordinator may request pre-votes, and so end the current term. A single failed
+    /// election is an ordinary split vote, and causes no delay.
     pub fn may_campaign(&self) -> bool {
         self.leaderless.lock().is_none_or(|term| {
             let doublings = term.failed_count.saturating_sub(1).min(MAX_TERM_DOUBLINGS);
@@ -63,12 +65,13 @@ impl ElectionBackoff {
         })
     }
 
-    /// How long to wait for the vote of `member`.
+    /// Returns how long to wait for the vote of `member`.
     pub fn vote_timeout(&self, member: NodeId, usual: Duration) -> Duration {
         usual * (1 << self.doublings.lock().get(&member).copied().unwrap_or(0))
     }
 
-    /// A request for a vote has ended after `took`, with or without an answer.
+    /// Adjusts the vote timeout of `member` after a vote request that lasted `took`, whether or not
+    /// it was answered.
     pub fn record_vote_duration(&self, member: NodeId, usual: Duration, took: Duration) {
         let is_timeout = took >= self.vote_timeout(member, usual);
         let mut all = self.doublings.lock();
@@ -81,7 +84,7 @@ impl ElectionBackoff {
     }
 }
 
-/// Follows the votes of this node until its Raft stops.
+/// Reports each change of this coordinator's term or leader to `elections`, until Raft stops.
 pub(crate) fn track_terms(
     elections: Arc<ElectionBackoff>,
     raft: &Raft,

@@ -1,10 +1,8 @@
-//! What followers acknowledged to this leader, and whether they still have it.
+//! Detects followers that have lost log entries which they had acknowledged to this leader.
 //!
-//! An entry is committed because a majority said that it is on their disks. A follower that later
-//! tells the same leader that it does not have such an entry has a disk that lies or went back in
-//! time: what it says must not be counted again, or entries that were acknowledged to clients could
-//! be lost with the next disk. openraft is told not to allow this (`allow_log_reversion`), but only
-//! asserts it in debug builds; so the rule is enforced here, on every answer.
+//! Such a follower has a disk that ignores fsync or was rolled back. It must no longer count toward
+//! the quorum, or one more disk failure could lose committed entries. openraft asserts this
+//! (`allow_log_reversion`) only in debug builds, so this module checks every response.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +12,9 @@ use regent_core::id::NodeId;
 
 use crate::types::{LogId, RaftVote, Types};
 
-/// What was known when a request was sent, to judge its answer by: a conflict that crossed with
-/// another answer on the way is none.
+/// What the follower had acknowledged when a request was sent. The response is compared with this
+/// value, so that a conflict that was overtaken by a newer acknowledgement is not mistaken for lost
+/// entries.
 #[derive(Clone, Copy)]
 pub(crate) struct ProgressAtSend {
     vote: RaftVote,
@@ -23,7 +22,7 @@ pub(crate) struct ProgressAtSend {
 }
 
 struct FollowerProgress {
-    /// The leadership that it answered; a later one begins anew.
+    /// Identifies the leader term that this record belongs to. A later term starts a new record.
     vote: RaftVote,
     acknowledged: Option<LogId>,
     has_lost_entries: bool,
@@ -32,16 +31,19 @@ struct FollowerProgress {
 #[derive(Default)]
 struct FollowerTable {
     followers: BTreeMap<NodeId, FollowerProgress>,
-    /// Kept until this node restarts, because an operator has to look at that disk.
+    /// A message for each follower that lost entries. It is kept until this coordinator restarts,
+    /// because an operator must inspect that disk.
     loss_reports: BTreeMap<NodeId, String>,
 }
 
-/// The book of all followers; one for all links of a node.
+/// Tracks what each follower has acknowledged. All Raft connections of a coordinator share one
+/// tracker.
 #[derive(Default)]
 pub(crate) struct FollowerTracker(Mutex<FollowerTable>);
 
 impl FollowerTable {
-    /// The page of `id` in the leadership of `vote`; `None` when a later one has begun.
+    /// Returns the record of follower `id` for the leader term of `vote`, or `None` if a later term
+    /// has begun.
     fn progress_mut(&mut self, id: NodeId, vote: &RaftVote) -> Option<&mut FollowerProgress> {
         let fresh =
             || FollowerProgress { vote: *vote, acknowledged: None, has_lost_entries: false };
@@ -54,14 +56,16 @@ impl FollowerTable {
 }
 
 impl FollowerTracker {
-    /// A request of the leadership of `vote` goes out to `id`.
+    /// Captures what follower `id` has acknowledged, just before a request is sent to it under
+    /// `vote`.
     pub fn before_send(&self, id: NodeId, vote: &RaftVote) -> ProgressAtSend {
         let mut table = self.0.lock();
         let acknowledged = table.progress_mut(id, vote).and_then(|progress| progress.acknowledged);
         ProgressAtSend { vote: *vote, acknowledged }
     }
 
-    /// Judges an answer of `id`; the error says why it must not be counted.
+    /// Records a response from follower `id`. Returns an error with the reason if the response must
+    /// not count toward the quorum.
     pub fn validate_response(
         &self,
         id: NodeId,
@@ -93,7 +97,8 @@ impl FollowerTracker {
         Err(what)
     }
 
-    /// Refuses to count on `id` at all, if it has lost something.
+    /// Returns an error if follower `id` has lost acknowledged entries during the leader term of
+    /// `vote`.
     pub fn check_no_loss(&self, id: NodeId, vote: &RaftVote) -> Result<(), String> {
         let mut table = self.0.lock();
         match table.progress_mut(id, vote) {
@@ -104,7 +109,7 @@ impl FollowerTracker {
         }
     }
 
-    /// For people: which nodes lost something; empty when none did.
+    /// Returns a message for operators about the followers that lost entries. Empty if none did.
     pub fn warning(&self) -> String {
         self.0.lock().loss_reports.values().cloned().collect::<Vec<_>>().join("; ")
     }

@@ -1,4 +1,4 @@
-//! What nodes keep on their disks and say to each other, against the golden files
+//! Checks the coordinators' on-disk formats and Raft messages against the golden files
 //! (docs/internals/formats.md).
 #![allow(clippy::unwrap_used)]
 

@@ -1,7 +1,7 @@
-//! openraft's types that hold a membership, without its check that each voter has an address.
-//!
-//! The made-up memberships of the golden files fail that check; a release never stored one like them.
-//! So these types read the files, and openraft's own types read the same values after a repair.
+//! Copies of the openraft types that contain a membership, without openraft's check that each voter
+//! has an address. The synthetic memberships in the golden files fail that check, although no
+//! release ever stored such a membership. These types therefore read the files, and openraft's own
+//! types read the same values after a repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

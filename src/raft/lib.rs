@@ -1,20 +1,19 @@
-//! regent-raft: consensus and its durable storage, behind a small non-generic surface.
+//! Raft consensus and its durable storage, behind a small non-generic API.
 //!
-//! openraft is generic over its types, so the code that instantiates it is compiled where that
-//! happens: here, once. Nothing outside this crate names `openraft::`, and nothing here knows
-//! gRPC: the network is a [`api::Transport`], the disk a [`store::vfs::Vfs`], so that the simulator
-//! runs the very same code.
+//! No other crate uses `openraft` types, so its generic code is compiled only here. The network is
+//! an [`api::Transport`] and the disk a [`store::vfs::Vfs`], so the simulator runs the same code as
+//! production.
 //!
-//! | file | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | [`api`] | what the shells and the simulator plug in and get out |
-//! | `consensus`, `serve`, `members`, `reads`, `status`, `keeper` | the handle and its parts |
-//! | `log_store`, `machine`, `network`, `wire`, `types` | openraft's traits, implemented |
+//! | [`api`] | the traits that callers implement, and the status and error types |
+//! | `consensus`, `serve`, `members`, `reads`, `status`, `compaction` | the `Consensus` handle and its tasks |
+//! | `log_store`, `machine`, `network`, `wire`, `types` | implementations of openraft's traits |
 //! | [`runtime`] | tokio with hooks for the simulator |
 //! | [`store`] | the log and the snapshots on disk |
 
-// An error that names the leader carries that member by value. It is read at once, and rare beside
-// the answers, so a box would only add a step for every caller.
+// The `NotLeader` error contains the leader's `Member` by value. It is rare and handled
+// immediately, so boxing it would only complicate every caller.
 #![allow(clippy::result_large_err)]
 
 pub mod api;
@@ -45,6 +44,6 @@ mod testing;
 pub use config::{ConsensusConfig, RunMode, StartError};
 pub use consensus::Consensus;
 
-/// The log targets that warn at each try to reach a dead node.
+/// The `tracing` targets that log a warning for each attempt to contact an unreachable coordinator.
 pub const RETRY_LOG_TARGETS: [&str; 2] =
     ["openraft::replication", "openraft::engine::handler::replication_handler"];

@@ -1,8 +1,8 @@
-//! openraft's log storage: a map in memory that is readable at once, over a [`Writer`] that says
-//! when things are on disk.
+//! Implements openraft's log storage. Entries are readable from memory immediately, and a
+//! [`WalWriter`] reports when they are on disk.
 //!
-//! It must never say "flushed" for a vote, an entry or a truncation that a power cut could undo
-//! (S10), and never let a later write overtake an earlier one: everything goes down one queue.
+//! For the log durability rule (S10), a vote, entry or truncation is reported as flushed only when
+//! a power failure can no longer undo it. All writes share one queue, so they cannot be reordered.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -26,14 +26,14 @@ use crate::store::wal::RecoveredLog;
 use crate::store::writer::WalWriter;
 use crate::types::{LogId, RaftLogEntry, RaftVote, Types};
 
-/// First byte of everything this module writes; a later format gets another one.
+/// The format version, which is the first byte of every record that this module writes.
 const FORMAT_VERSION: u8 = 1;
 
-/// Entries of one replication message, at most this many bytes (and at least one entry): stays
-/// well below what a gRPC message may have.
+/// Maximum size of the entries in one replication message, well below the gRPC message limit. A
+/// message always contains at least one entry.
 const BATCH_BYTES: u64 = 1024 * 1024;
 
-/// What an entry costs in memory beside its bytes.
+/// Estimated memory use of an entry in addition to its encoded size, in bytes.
 const ENTRY_OVERHEAD: u64 = 64;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
@@ -52,21 +52,22 @@ pub(crate) fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Resul
     }
 }
 
-/// The log store; clones share it.
+/// A cloneable handle to the Raft log.
 #[derive(Clone)]
 pub(crate) struct LogStore(Arc<LogStoreShared>);
 
 struct LogStoreShared {
     log: RwLock<InMemoryLog>,
     writer: WalWriter,
-    /// Why nothing will ever be written again; empty while the log works or may heal.
+    /// The error that stopped the log permanently. Empty while the log works or can recover.
     fatal_error: Mutex<String>,
-    /// What was promised and is on disk.
+    /// The highest vote and log position that have been flushed.
     durable_position: Mutex<DurablePosition>,
 }
 
 impl LogStoreShared {
-    /// Notes a failure. A full disk is none: the writer holds on to what it has and tries again.
+    /// Records the first write error as fatal. A full disk does not cause such an error, because
+    /// the writer keeps its data and retries.
     fn record_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             let mut failed = self.fatal_error.lock();
@@ -77,7 +78,7 @@ impl LogStoreShared {
         result
     }
 
-    /// Something promised is on disk now.
+    /// Advances the durable position after a flush.
     fn advance_durable_position(&self, held: DurablePosition) {
         let mut known = self.durable_position.lock();
         *known = held.max(*known);
@@ -86,25 +87,25 @@ impl LogStoreShared {
 
 struct CachedEntry {
     entry: RaftLogEntry,
-    /// Bytes on disk and in memory, roughly.
+    /// Approximate size of the entry on disk and in memory.
     size_bytes: u64,
-    /// The running sum of the costs before this slot. Only differences between slots have a meaning.
+    /// Total size of all earlier entries. Only differences between offsets are meaningful.
     offset: u64,
 }
 
 #[derive(Default)]
 struct InMemoryLog {
-    /// Entries in order, without holes; the first is one above `purged`.
+    /// The entries in order and without gaps, starting directly after `purged`.
     entries: VecDeque<CachedEntry>,
     vote: Option<RaftVote>,
     committed: Option<LogId>,
-    /// `committed` is newer than what was last written.
+    /// True if `committed` has changed since it was last written to disk.
     committed_dirty: bool,
     purged: Option<LogId>,
 }
 
 impl InMemoryLog {
-    /// Index of the first slot.
+    /// Returns the log index of the first entry, or of the next entry if the log is empty.
     fn first_index(&self) -> u64 {
         match self.entries.front() {
             Some(slot) => slot.entry.index(),
@@ -116,7 +117,7 @@ impl InMemoryLog {
         self.entries.back().map(|slot| slot.entry.log_id()).or(self.purged)
     }
 
-    /// The slots of `start..end`, as positions.
+    /// Converts the log indexes `start..end` into positions in the in-memory queue.
     fn positions(&self, start: u64, end: u64) -> std::ops::Range<usize> {
         let first = self.first_index();
         let at = |index: u64| (index.saturating_sub(first)).min(self.entries.len() as u64) as usize;
@@ -131,10 +132,10 @@ impl InMemoryLog {
 }
 
 impl LogStore {
-    /// Takes over what the log held when it was opened.
+    /// Builds the store from the records that were recovered from disk.
     ///
     /// # Errors
-    /// A record that this version cannot read; the text names it.
+    /// Fails if this release cannot decode a record. The message identifies the record.
     pub(crate) fn new(writer: WalWriter, recovered: RecoveredLog) -> io::Result<Self> {
         let committed = recovered.committed.map(|b| decode("the committed mark", &b));
         let purged = recovered.purged.map(|(_, b)| decode("the purge mark", &b));
@@ -149,7 +150,8 @@ impl LogStore {
             log.push(entry, bytes.len() as u64 + ENTRY_OVERHEAD);
         }
         let fatal_error = Mutex::default();
-        // The log's tail may be cut by the leader that this node voted for, so it is no promise.
+        // The leader that this coordinator voted for may still truncate the log's tail, so only the
+        // vote counts as promised.
         let durable_position = Mutex::new(DurablePosition::from_vote_and_log(log.vote, None));
         Ok(Self(Arc::new(LogStoreShared {
             log: RwLock::new(log),
@@ -159,22 +161,22 @@ impl LogStore {
         })))
     }
 
-    /// What the disk holds, given the last entry of the newest snapshot; asked before anything else
-    /// is written.
+    /// Returns the vote and log position on disk, given the last entry of the newest snapshot. Must
+    /// be called before anything is written.
     pub(crate) fn position_at_open(&self, snapshot: Option<LogId>) -> DurablePosition {
         let log = self.0.log.read();
         DurablePosition::from_vote_and_log(log.vote, log.last_log_id().max(snapshot))
     }
 
-    /// What was promised and is on disk.
+    /// Returns the highest vote and log position that have been flushed.
     pub(crate) fn durable_position(&self) -> DurablePosition {
         *self.0.durable_position.lock()
     }
 
-    /// Checks that no entry is missing between the snapshot's last one and the log's first one.
+    /// Checks that no entry is missing between the end of the snapshot and the start of the log.
     ///
     /// # Errors
-    /// Says what is missing, and what to do.
+    /// The message describes the gap and how to repair the coordinator.
     pub(crate) fn check_no_gap(&self, snapshot: Option<LogId>) -> io::Result<()> {
         let purged = self.0.log.read().purged;
         if purged > snapshot {
@@ -192,29 +194,30 @@ impl LogStore {
         Ok(())
     }
 
-    /// What is wrong with the disk; empty when it is well.
+    /// Describes why the log cannot currently be written. Empty if the disk is healthy.
     pub(crate) fn storage_problem(&self) -> String {
         self.0.writer.storage_problem()
     }
 
-    /// What is wrong with the disk and stops nothing.
+    /// Describes a disk problem that does not block writes. Empty if there is none.
     pub(crate) fn warning(&self) -> String {
         self.0.writer.warning()
     }
 
-    /// What the log has done since it was opened.
+    /// Returns the log's statistics since it was opened.
     pub(crate) fn stats(&self) -> LogStats {
         self.0.writer.stats()
     }
 
-    /// Why nothing will ever be written again; empty while the log works or may heal.
+    /// Returns the error that stopped the log permanently. Empty while the log works or can
+    /// recover.
     pub(crate) fn fatal_error(&self) -> String {
         self.0.fatal_error.lock().clone()
     }
 
-    /// Submits records; `done` hears when they are durable. Failures are noted even if no caller
-    /// waits for the records. Otherwise a node whose log has failed would go on as if it were only
-    /// slow.
+    /// Queues records for writing, and calls `done` when they are durable. A failure is recorded
+    /// even if no caller waits, because a coordinator with a failed log would otherwise continue as
+    /// if its disk were only slow.
     fn submit(
         &self,
         records: Vec<RaftLogRecord>,
@@ -224,7 +227,7 @@ impl LogStore {
         self.0.writer.submit(records, Box::new(move |result| done(shared.record_failure(result))));
     }
 
-    /// Finishes what is queued and ends the driver. Blocks.
+    /// Blocks until the queued records are written, and stops the writer.
     pub(crate) fn close(&self) {
         let committed = self.0.log.write().take_committed();
         if let Some(record) = committed {
@@ -233,8 +236,9 @@ impl LogStore {
         self.0.writer.close();
     }
 
-    /// The index that everything up to which may be purged so that at most `keep_entries` entries
-    /// and `keep_bytes` bytes at or below `snapshot` stay; `None` when nothing needs to go.
+    /// Returns the index up to which the log must be purged so that at most `keep_entries` entries
+    /// and `keep_bytes` bytes remain at or below `snapshot`. Returns `None` if nothing needs
+    /// purging.
     pub(crate) fn purge_target(
         &self,
         snapshot: u64,
@@ -250,7 +254,7 @@ impl LogStore {
         Some(log.entries[by_bytes.max(by_count).checked_sub(1)?].entry.index())
     }
 
-    /// Entries and bytes above `index`.
+    /// Returns the number of entries after `index`, and their size in bytes.
     pub(crate) fn size_above(&self, index: Option<u64>) -> (u64, u64) {
         let log = self.0.log.read();
         let from = log.positions(index.map_or(0, |i| i + 1), u64::MAX).start;
@@ -263,7 +267,7 @@ impl LogStore {
     async fn write_durably(&self, record: RaftLogRecord) -> io::Result<()> {
         let (done, flushed) = oneshot::channel();
         self.submit(vec![record], move |result| {
-            // The receiver is gone only when the node stops.
+            // The receiver is dropped only when the coordinator stops.
             let _ = done.send(result);
         });
         flushed.await.map_err(|_| io::Error::other("the Raft log has been closed"))?
@@ -271,7 +275,8 @@ impl LogStore {
 }
 
 impl InMemoryLog {
-    /// The committed mark, if it was not written yet.
+    /// Returns a record of the commit position, if that position has changed since it was last
+    /// written.
     fn take_committed(&mut self) -> Option<RaftLogRecord> {
         let dirty = std::mem::take(&mut self.committed_dirty);
         self.committed.filter(|_| dirty).map(|id| RaftLogRecord::Committed(encode(&id)))
@@ -337,8 +342,8 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
-    /// The mark is a hint that shortens the time after a restart in which state is behind; it
-    /// rides with the next append instead of costing a flush of its own.
+    /// The commit position is only a hint that speeds up catching up after a restart. It is written
+    /// with the next append, to avoid an extra flush.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut log = self.0.log.write();
         log.committed_dirty |= log.committed != committed;
@@ -361,7 +366,8 @@ impl RaftLogStorage<Types> for LogStore {
             records.extend(log.take_committed());
             for entry in entries {
                 let index = entry.index();
-                // An empty log may begin anywhere; openraft has checked what comes before it.
+                // An empty log may start at any index, because openraft has checked what precedes
+                // it.
                 let due = log.last_log_id().map_or(index, |id| id.index() + 1);
                 if index != due {
                     let text = format!("found entry {index} where entry {due} was expected");
@@ -371,7 +377,7 @@ impl RaftLogStorage<Types> for LogStore {
                 log.push(entry, bytes.len() as u64 + ENTRY_OVERHEAD);
                 records.push(RaftLogRecord::Entry { index, bytes });
             }
-            // What is appended under a vote agrees with its leader's log.
+            // Entries appended under a vote match the log of that vote's leader.
             DurablePosition::from_vote_and_log(log.vote, log.last_log_id())
         };
         let shared = self.0.clone();
@@ -393,8 +399,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.write_durably(RaftLogRecord::TruncateAfter { index: last.map(|id| id.index()) }).await
     }
 
-    /// Not waited for: if the mark is lost in a power cut, entries that a durable snapshot covers
-    /// are merely kept.
+    /// Does not wait for the flush. If a power failure loses the purge record, the log only keeps
+    /// entries that a durable snapshot already contains.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         {
             let mut log = self.0.log.write();

@@ -1,8 +1,8 @@
-//! openraft's state machine: applies committed entries to the replicated [`State`] and keeps its
-//! snapshots.
+//! Implements openraft's state machine: applies committed entries to the replicated
+//! [`ReplicatedState`], once each and in order, and manages snapshots.
 //!
-//! It must never apply on the way out of order or twice, and must stop the node instead of going
-//! on behind a feature barrier: a skipped entry would make replicas differ (S9).
+//! If an entry needs a feature level that this release does not support, the coordinator stops.
+//! Skipping the entry would break the deterministic state machine rule (S9).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,27 +28,29 @@ use crate::types::{
 };
 use crate::wire;
 
-/// Entries applied under one lock: readers get in between, and a batch is answered together.
+/// Maximum number of entries applied under one write lock, so that readers can run between batches.
 const MAX_APPLY_BATCH: usize = 256;
 
-/// A snapshot on its way: its bytes, and the state in them where they were decoded already.
+/// A snapshot being sent or installed: its bytes, and the decoded state if that is already
+/// available.
 pub(crate) struct SnapshotData {
     pub bytes: Arc<Vec<u8>>,
     pub state: Option<ReplicatedState>,
 }
 
-/// The snapshots on disk, and what the intact ones of them cover.
+/// The snapshot directory, and the last log entries of its intact snapshots.
 pub(crate) struct StoredSnapshots {
     pub dir: SnapshotDir,
     pub newest: Option<LogId>,
-    /// What the one to fall back on covers: the log is not purged beyond it.
+    /// The last entry of the previous snapshot, which is used if the newest is damaged. The log is
+    /// not purged beyond this entry.
     pub fallback: Option<LogId>,
 }
 
 impl StoredSnapshots {
-    /// Saves a snapshot unless a newer one is there. One that is built here and one that another
-    /// node sends can be under way together; the log is purged by the newer one as soon as that is
-    /// saved, so the older one must not take its place as the newest file.
+    /// Saves a snapshot unless a newer one exists. A locally built snapshot can race with one from
+    /// the leader. The log is purged as soon as the newer one is saved, so the older one must not
+    /// become the newest file.
     fn save(&mut self, meta: &SnapshotMeta, data: &[u8]) -> io::Result<()> {
         if meta.last_log_id < self.newest {
             return Ok(());
@@ -59,24 +61,24 @@ impl StoredSnapshots {
     }
 }
 
-/// How long the system is left alone before a snapshot is tried again.
+/// Delay before retrying a snapshot that could not be saved.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What the state machine shares with the handle.
+/// The data that the state machine shares with the `Consensus` handle.
 pub(crate) struct StateMachineShared {
     pub state: Arc<RwLock<ReplicatedState>>,
     pub sink: Arc<dyn ApplyListener>,
     pub applied: watch::Sender<Revision>,
     pub snapshots: Mutex<StoredSnapshots>,
-    /// Why applying stopped for good; empty while it goes on.
+    /// The reason why the state machine stopped permanently. Empty while it is running.
     pub stop_reason: Mutex<String>,
-    /// What is wrong with the snapshot directory; empty when all is well.
+    /// Describes why snapshots cannot currently be saved. Empty if they can.
     pub snapshot_problem: Mutex<String>,
 }
 
 impl StateMachineShared {
-    /// Saves a snapshot durably. Waits while the disk is full or no file can be opened: an error here
-    /// would stop consensus for good, though nothing is damaged.
+    /// Saves a snapshot durably. Retries while the disk is full or no file can be opened, because
+    /// an error here would stop Raft permanently although nothing is damaged.
     pub async fn save_snapshot(
         self: &Arc<Self>,
         meta: &SnapshotMeta,
@@ -101,15 +103,14 @@ impl StateMachineShared {
     }
 }
 
-/// The state machine.
+/// Adapts the replicated `ReplicatedState` to openraft's state machine trait.
 pub(crate) struct StateMachine {
     pub shared: Arc<StateMachineShared>,
     pub last_applied: Option<LogId>,
     pub membership: Membership,
 }
 
-/// Members of a configuration as the core records them: voters (of both halves of a joint one) and
-/// learners.
+/// Returns the voters (from both halves of a joint configuration) and the learners of `membership`.
 fn voters_and_learners(membership: &Membership) -> (Vec<NodeId>, Vec<NodeId>) {
     let voters: BTreeSet<NodeId> = membership.voter_ids().map(NodeId).collect();
     let learners = membership.nodes().map(|(id, _)| NodeId(*id)).filter(|id| !voters.contains(id));
@@ -198,7 +199,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
-        // Nothing is applied while this waits, so the copy belongs to `last`.
+        // No entry is applied during this wait, so the copy corresponds to the last applied entry.
         let shared = self.shared.clone();
         let copy = RaftRuntime::spawn_blocking(move || shared.state.read().clone()).await;
         SnapshotWriter {
@@ -247,8 +248,8 @@ impl RaftStateMachine<Types> for StateMachine {
             None => None,
         };
         if !loaded.damage_warnings.is_empty() {
-            // The fallback is what is left, and it is enough for some followers. A new snapshot
-            // replaces the damaged one: the state has everything that was in it.
+            // Only the fallback snapshot remains, which is not enough for every follower. Replace
+            // the damaged snapshot with a new one from the current state.
             {
                 let mut snapshots = self.shared.snapshots.lock();
                 snapshots.newest = meta.as_ref().and_then(|meta: &SnapshotMeta| meta.last_log_id);

@@ -1,8 +1,8 @@
-//! Changes of the membership, and the transfer of leadership.
+//! Raft membership changes and leadership transfer.
 //!
-//! A change must never leave a configuration that cannot form a quorum of live members, and a
-//! change that was interrupted half-way (a joint configuration) must be finished: while it lasts,
-//! two quorums are needed.
+//! A change must not leave a configuration whose reachable members cannot form a quorum. An
+//! interrupted change must be finished, because its joint configuration needs two quorums for as
+//! long as it lasts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,24 +17,25 @@ use crate::consensus::{Consensus, ConsensusInner, from_fatal_error, from_raft_er
 use crate::status::millis_since;
 use crate::types::Types;
 
-/// A membership change takes two commits; this long is patience, not expectation.
+/// Timeout of a membership change. A change takes two commits, so it is normally much faster.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A transfer that was not done within this many of the longest election timeouts, and not within
-/// [`TRANSFER_LEAST`], has failed.
+/// Time limit of a leadership transfer, as a multiple of the longest election timeout. The limit is
+/// at least [`MIN_TRANSFER_TIMEOUT`].
 const TRANSFER_TIMEOUT_FACTOR: u32 = 4;
 
-/// However short elections are: a handover takes several synced writes on each of two disks, one
-/// after the other, and a disk may take long for each.
+/// Minimum time limit of a leadership transfer, which needs several consecutive fsyncs on each of
+/// two possibly slow disks.
 const MIN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A voter that this many of the longest election timeouts did not bring an answer from is away.
+/// A voter counts as unreachable if it has not responded for this multiple of the longest election
+/// timeout.
 const LIVENESS_TIMEOUT_FACTOR: u32 = 2;
 
-/// What the leader knows about another member.
+/// The leader's view of another member's replication progress and reachability.
 struct PeerProgress {
     matched: Option<u64>,
-    /// Heard from within two of the longest election timeouts.
+    /// True if the member responded within twice the longest election timeout.
     live: bool,
 }
 
@@ -43,10 +44,11 @@ fn refuse<T>(why: String) -> Result<T, ConsensusError> {
 }
 
 impl Consensus {
-    /// Makes this fresh node the first of a cluster with these voters.
+    /// Bootstraps a new cluster with these voters on this coordinator.
     ///
     /// # Errors
-    /// [`ConsensusError::Membership`] when it is not fresh.
+    /// [`ConsensusError::Membership`] if this coordinator already belongs to a cluster, or the list
+    /// of voters is invalid.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, RaftMember>,
@@ -69,18 +71,19 @@ impl Consensus {
         }
     }
 
-    /// Whether this node has ever been part of a cluster.
+    /// Returns whether this coordinator has ever been part of a cluster.
     ///
     /// # Errors
-    /// [`ConsensusError::Stopped`].
+    /// [`ConsensusError::Stopped`] if Raft has stopped.
     pub async fn is_initialized(&self) -> Result<bool, ConsensusError> {
         self.inner.raft.is_initialized().await.map_err(from_fatal_error)
     }
 
-    /// Adds a member without a vote (leader only), or changes a member's addresses.
+    /// Adds a non-voting member, or updates the addresses of an existing member. Works only on the
+    /// leader.
     ///
     /// # Errors
-    /// [`ConsensusError::Membership`] when another change is under way.
+    /// [`ConsensusError::Membership`] if another change is in progress.
     pub async fn add_learner(&self, id: NodeId, member: RaftMember) -> Result<(), ConsensusError> {
         let nodes = BTreeMap::from([(id.0, member)]);
         let known = self.inner.member_ids().contains(&id.0);
@@ -89,20 +92,20 @@ impl Consensus {
         self.inner.change_membership(change, true).await
     }
 
-    /// Gives a learner a vote, if it has caught up (leader only).
+    /// Promotes a learner to voter, if it has caught up. Works only on the leader.
     ///
     /// # Errors
-    /// [`ConsensusError::Membership`] says what it lacks.
+    /// [`ConsensusError::Membership`] explains why the learner cannot be promoted.
     pub async fn promote(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.check_promotable(id).await?;
         self.inner.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([id.0])), true).await
     }
 
-    /// Gives the learner `new` the vote of `old` in one change, and removes `old` (leader only). A leader
-    /// that is to be replaced hands over first, as in [`Self::remove`].
+    /// Promotes the learner `new` and removes the voter `old` in one change. Works only on the
+    /// leader. If `old` is the leader, it transfers leadership first, as in [`Self::remove`].
     ///
     /// # Errors
-    /// [`ConsensusError::Membership`] says why not.
+    /// [`ConsensusError::Membership`] explains why the change was refused.
     pub async fn replace(&self, new: NodeId, old: NodeId) -> Result<(), ConsensusError> {
         self.check_promotable(new).await?;
         let mut voters: BTreeSet<u64> = self.inner.voters().into_iter().collect();
@@ -114,7 +117,8 @@ impl Consensus {
         self.inner.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
 
-    /// A leader does not take its own vote away: it hands over, and names the node to ask.
+    /// If `id` is this leader, transfers leadership and returns `NotLeader`, so that the caller
+    /// repeats the request on the new leader. A leader never removes its own vote.
     async fn step_down_if_self(&self, id: NodeId) -> Result<(), ConsensusError> {
         if id != self.inner.config.id {
             return Ok(());
@@ -124,7 +128,7 @@ impl Consensus {
         Err(ConsensusError::NotLeader { leader: Some((leader, member)) })
     }
 
-    /// Whether another member answers this leader, and has nearly all of its log.
+    /// True if member `id` responds to this leader and has nearly all of its log.
     pub fn is_caught_up(&self, id: NodeId) -> bool {
         let last = self.inner.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         let (peer, most) = (self.inner.peer_progress(id), self.inner.config.promote_lag_entries);
@@ -156,12 +160,12 @@ impl Consensus {
         Ok(())
     }
 
-    /// Removes a member, voter or learner, if the rest has a live quorum (leader only). A leader
-    /// that is asked to remove itself hands leadership over and answers
-    /// [`ConsensusError::NotLeader`]: the next leader removes it.
+    /// Removes a voter or learner, provided that a quorum of the remaining voters is reachable.
+    /// Works only on the leader. A leader that is asked to remove itself transfers leadership and
+    /// returns [`ConsensusError::NotLeader`], so that the next leader removes it.
     ///
     /// # Errors
-    /// [`ConsensusError::Membership`] says why not.
+    /// [`ConsensusError::Membership`] explains why the change was refused.
     pub async fn remove(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.inner.require_leader()?;
         let voters = self.inner.voters();
@@ -191,20 +195,20 @@ impl Consensus {
         let ids = BTreeSet::from([id.0]);
         self.inner.change_membership(ChangeMembers::RemoveVoters(ids.clone()), false).await?;
         if self.inner.member_ids().contains(&id.0) {
-            // An earlier removal had stopped half-way. Finishing it made a learner of the node, so
-            // that there was no vote left to remove, and nothing was.
+            // An earlier removal was interrupted. Finishing it turned the member into a learner, so
+            // `RemoveVoters` had no effect.
             self.inner.change_membership(ChangeMembers::RemoveNodes(ids), true).await?;
         }
         Ok(())
     }
 
-    /// Hands leadership to `to`, or to the most caught-up voter. Returns the new leader once it is
-    /// known here. From the handover until the next election there is no leader. So `to` must
-    /// answer, and must have everything that is in the log here.
+    /// Transfers leadership to `to`, or else to the most up-to-date voter, and returns the new
+    /// leader. There is no leader until the election ends, so `to` must be reachable and have this
+    /// leader's whole log.
     ///
     /// # Errors
-    /// [`ConsensusError::Membership`] when no voter can take over, or no new leader was seen in
-    /// time. In the second case, the chosen voter may still be elected.
+    /// [`ConsensusError::Membership`] if no voter can take over, or no new leader was seen in time.
+    /// In the second case, the chosen voter may still be elected.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ConsensusError> {
         self.inner.require_leader()?;
         let me = self.inner.config.id;
@@ -242,11 +246,11 @@ impl Consensus {
         }
     }
 
-    /// Finishes an interrupted membership change, if there is one (leader only). The node does so
-    /// by itself as well, a little later.
+    /// Finishes an interrupted membership change, if there is one. Works only on the leader, which
+    /// would also do this automatically a little later.
     ///
     /// # Errors
-    /// As for any proposal.
+    /// The same as for any proposal.
     pub async fn finish_joint_config(&self) -> Result<(), ConsensusError> {
         self.inner.require_leader()?;
         let _guard = self.inner.membership_lock.lock().await;
@@ -255,7 +259,7 @@ impl Consensus {
 }
 
 impl ConsensusInner {
-    /// The caller holds `membership`.
+    /// Leaves the joint configuration, if there is one. The caller must hold the membership lock.
     pub(crate) async fn finish_joint_locked(&self) -> Result<(), ConsensusError> {
         let target = {
             let metrics = self.raft.server_metrics();
@@ -312,7 +316,7 @@ impl ConsensusInner {
         let _ = wait.metrics(is_settled, "the first commit of the term").await;
     }
 
-    /// The most caught-up live voter beside this node.
+    /// Returns the most up-to-date reachable voter other than this coordinator.
     pub(crate) fn best_successor(&self) -> Option<NodeId> {
         let others = self.voters().into_iter().filter(|id| *id != self.config.id.0);
         others
@@ -322,9 +326,9 @@ impl ConsensusInner {
             .map(|(_, id)| NodeId(id))
     }
 
-    /// How many of these voters answer; waits for `enough` of them. A leader that was elected a
-    /// moment ago has heard from no other node yet, which says nothing about the others. It must
-    /// not refuse what it was elected to do, such as to remove the leader before it.
+    /// Returns how many of these voters are reachable, after waiting briefly for `enough` of them.
+    /// A newly elected leader has had no responses yet, and would otherwise refuse requests such as
+    /// the removal of its predecessor.
     async fn count_reachable(&self, ids: &[u64], enough: usize) -> usize {
         let me = self.config.id;
         let live = || {
@@ -337,9 +341,9 @@ impl ConsensusInner {
         live()
     }
 
-    /// Hands over to `to` until another node leads. A candidate campaigns for less time than a disk
-    /// may take for one write, so its votes may come too late. If this node is elected again after
-    /// that, it tries again.
+    /// Transfers leadership to `to`, and repeats the transfer whenever this coordinator is
+    /// re-elected. That can happen because a slow disk write may delay the votes beyond the
+    /// candidate's election timeout.
     async fn transfer_until_replaced(&self, to: NodeId) -> Result<NodeId, ConsensusError> {
         let me = self.config.id.0;
         let mut metrics = self.raft.server_metrics();
@@ -363,8 +367,9 @@ impl ConsensusInner {
         }
     }
 
-    /// Waits until voter `to` answers and has everything that is in the log here now. A voter that
-    /// lacks some of it could not be elected, and there would be no leader for an election timeout.
+    /// Waits until voter `to` is reachable and has all entries that are now in this log. A lagging
+    /// voter could not win the election, and the cluster would have no leader for an election
+    /// timeout.
     async fn wait_until_caught_up(&self, to: NodeId) -> Result<(), ConsensusError> {
         if self.count_reachable(&[to.0], 1).await == 0 {
             return refuse(format!("coordinator {to} does not answer"));

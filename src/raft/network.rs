@@ -1,7 +1,8 @@
-//! openraft's network, over a [`Transport`].
+//! Implements openraft's network traits on top of a [`Transport`].
 //!
-//! Replication goes over one pipelined stream per member; heartbeats and votes are calls beside it, so
-//! that they never wait behind entries. A failure must never come back at once: openraft would spin.
+//! Replication uses one pipelined stream per member. Heartbeats and votes are separate calls, so
+//! that they never wait behind entries. Failures must not return immediately, because openraft
+//! would retry in a busy loop.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -34,22 +35,21 @@ use crate::machine::SnapshotData;
 use crate::types::{RaftVote, Snapshot, Types};
 use crate::wire::{self, AppendEntriesResponse};
 
-/// A commit that no entries carry waits this long for some. Under load the next entries come sooner
-/// and carry it. Without this wait, every write costs each member a second request and answer. A
-/// member learns of the last commit of a burst this much later. A caller that needs it sooner asks
-/// by ReadIndex.
+/// How long a request that only advances the commit index is delayed, so that the next entries can
+/// carry the index instead. This saves a second round trip per write under load. Followers learn of
+/// the last commit of a burst this much later, unless they use ReadIndex.
 const COMMIT_COALESCE_DELAY: Duration = Duration::from_millis(1);
 
-/// Makes a [`Link`] per member.
+/// Creates a [`RaftLink`] for each member.
 pub(crate) struct RaftLinkFactory {
     pub transport: Arc<dyn Transport>,
     pub followers: Arc<FollowerTracker>,
     pub elections: Arc<ElectionBackoff>,
-    /// A stream on which a request is unanswered for this long is given up.
+    /// A replication stream is abandoned if a request stays unanswered for this long.
     pub stall_timeout: Duration,
-    /// How long the answer to a heartbeat may take. openraft suggests one interval, but it counts later
-    /// answers too. A leader without answers assumes that it has lost its quorum, and lets the others elect
-    /// a successor, so a short timeout would change the leader whenever the hosts are slow.
+    /// Timeout of a heartbeat. openraft suggests one interval, but also counts later responses. A
+    /// leader without responses assumes that it has lost its quorum, so a short timeout would
+    /// change the leader whenever the hosts are slow.
     pub heartbeat_timeout: Duration,
     pub snapshot_timeout: Duration,
 }
@@ -82,14 +82,14 @@ impl RaftNetworkFactory<Types> for RaftLinkFactory {
     }
 }
 
-/// The way to one member.
+/// The Raft RPC client for one other member.
 pub(crate) struct RaftLink {
     transport: Arc<dyn Transport>,
     followers: Arc<FollowerTracker>,
     elections: Arc<ElectionBackoff>,
     to: NodeId,
     member: RaftMember,
-    /// Whether appends go over a stream; heartbeats do not.
+    /// Whether appends use a pipelined stream. False for the link that sends heartbeats.
     uses_streaming: bool,
     stall_timeout: Duration,
     heartbeat_timeout: Duration,
@@ -105,7 +105,7 @@ fn unreachable(error: impl std::fmt::Display) -> RPCError<Types> {
 }
 
 impl RaftLink {
-    /// One call; the transport is trusted to keep `ttl`, and checked.
+    /// Makes one unary call, and enforces `ttl` even if the transport does not.
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: RpcKind,
@@ -121,7 +121,8 @@ impl RaftLink {
         wire::decode(&answer).map_err(unreachable)
     }
 
-    /// Asks for a vote or a pre-vote. openraft counts an answer that comes after `usual` too.
+    /// Requests a vote or a pre-vote. The timeout may exceed `usual`, because openraft also counts
+    /// late responses.
     async fn request_vote(
         &self,
         kind: RpcKind,
@@ -135,8 +136,8 @@ impl RaftLink {
     }
 }
 
-/// Leaves out requests without entries that the next one makes superfluous: it is of the same term
-/// and carries the same commit or a higher one. To Raft it is as if the request had been lost.
+/// Drops an append request without entries if another request of the same term follows, because
+/// that request carries the same or a higher commit index. To Raft this looks like a lost message.
 fn coalesce_commit_updates<S>(input: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
@@ -151,7 +152,7 @@ where
             match tokio::time::timeout_at(until, input.next()).await {
                 Ok(Some(next)) if next.vote == request.vote => request = next,
                 Ok(Some(next)) => return Some((request, (input, Some(next)))),
-                // The end of a probe, or nothing to carry the commit.
+                // A probe has ended, or no further request arrived to carry the commit index.
                 Ok(None) | Err(_) => break,
             }
         }
@@ -159,15 +160,16 @@ where
     })
 }
 
-/// When each request that is not answered yet was sent, and by what its answer is judged; oldest
-/// first.
+/// The unanswered requests of a stream, oldest first, each with its send time and the follower's
+/// progress at that time.
 type InFlightRequests = Arc<Mutex<VecDeque<(Instant, ProgressAtSend)>>>;
 
-/// How long the answer of a follower that is not counted any more is held back: openraft asks again
-/// at once.
+/// Delay before reporting an error for a follower that has lost acknowledged entries, because
+/// openraft retries immediately.
 const REJECTED_FOLLOWER_DELAY: Duration = Duration::from_millis(500);
 
-/// The answer as openraft takes it, if it may be counted.
+/// Converts a follower's response for openraft, or returns an error if the follower has lost
+/// acknowledged entries.
 async fn validate_append_response(
     followers: &FollowerTracker,
     from: NodeId,
@@ -183,10 +185,12 @@ async fn validate_append_response(
     }
 }
 
-/// Passes answers on, and ends the stream with an error when the oldest request has waited for
-/// `stall`, or when the stream ended with requests unanswered. A quiet end would not do: openraft
-/// then resumes by itself with the command it had last, though it has meanwhile given that up,
-/// purged the log and begun to send a snapshot; it would send entries with a hole before them.
+/// Forwards a follower's responses, and fails the stream if the oldest request has waited for
+/// `stall`, or if the stream ends with requests unanswered.
+///
+/// The explicit error is necessary. After a normal end, openraft resumes its last replication
+/// command even if it has since purged the log and begun to send a snapshot, and would then send
+/// entries with a gap before them.
 fn monitor_responses(
     answers: BoxStream<'static, Result<bytes::Bytes, TransportError>>,
     waiting: InFlightRequests,
@@ -241,7 +245,7 @@ impl RaftNetworkV2<Types> for RaftLink {
         rpc: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<AppendResult<Types>> {
-        // With entries, the answer also waits for the other node's disk.
+        // A request with entries also waits for the follower's disk.
         let ttl = if rpc.entries.is_empty() { self.heartbeat_timeout } else { self.stall_timeout };
         let sent = self.followers.before_send(self.to, &rpc.vote);
         let answer: AppendEntriesResponse = self.call(RpcKind::Append, &rpc, ttl).await?;
@@ -276,7 +280,7 @@ impl RaftNetworkV2<Types> for RaftLink {
         let waiting = InFlightRequests::default();
         let sent = waiting.clone();
         let (followers, to) = (self.followers.clone(), self.to);
-        // The transport may not want the input after all; it then comes back by this slot.
+        // If the transport has no streams, the input is recovered from this slot.
         let slot = Arc::new(Mutex::new(Some(input)));
         let source = slot.clone();
         let requests = stream::once(async move { source.lock().take() })

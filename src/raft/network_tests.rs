@@ -1,4 +1,5 @@
-//! Which requests of a replication stream are left out, and that none of the others is.
+//! Tests which redundant requests a Raft replication stream omits, and that it sends all the
+//! others.
 #![allow(clippy::unwrap_used)]
 
 use openraft::EntryPayload;

@@ -1,9 +1,9 @@
-//! A data directory without a running node: what it holds, and how a new life is written into an
-//! empty one. For `restore` (from a backup) and `recover` (from one survivor of a lost quorum).
+//! Reads the data directory of a stopped coordinator, and writes a new cluster incarnation into an
+//! empty directory. Used by `restore` (from a backup) and `recover` (from one survivor of a lost
+//! quorum).
 //!
-//! It must never change the directory it reads, beyond what opening a log after a crash does, and
-//! never write where a log or a snapshot already is: a mistake here is the one that cannot be
-//! undone.
+//! Mistakes here cannot be undone. The source directory is therefore changed only by normal crash
+//! recovery of the log, and an existing log or snapshot is never overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -31,46 +31,45 @@ use crate::store::{LOG_DIR, SNAPSHOT_DIR};
 use crate::types::{LogId, Membership, RaftVote, SnapshotMeta, revision};
 use crate::wire;
 
-/// What a data directory holds.
+/// The state and membership that were read from a data directory or a backup.
 pub struct OfflineState {
-    /// The state after every entry of the log, committed or not: what a majority acknowledged is
-    /// among it as far as this disk ever heard of it, and leaving out the rest could leave out that.
+    /// The state after applying every log entry, committed or not. Entries after the known commit
+    /// position may have been acknowledged, so omitting them could lose writes.
     pub state: ReplicatedState,
     /// Last entry that is known to be committed; those after it may or may not have been
     /// acknowledged.
     pub committed: Revision,
-    /// Members as of the newest membership entry; `true` for voters.
+    /// The members according to the newest membership entry. The flag is true for voters.
     pub members: Vec<(NodeId, RaftMember, bool)>,
     vote: Option<RaftVote>,
 }
 
-/// How the state goes on.
+/// The parameters of the new cluster incarnation that a restore or recovery creates.
 #[derive(Clone, Debug)]
 pub struct NewIncarnation {
-    /// The only voter it begins with.
+    /// The only voter of the new cluster.
     pub node: NodeId,
-    /// Where that node is.
+    /// The addresses and locality of that voter.
     pub member: RaftMember,
-    /// Above every one before.
+    /// The new incarnation, which must be higher than all earlier ones.
     pub incarnation: Incarnation,
-    /// Nothing is granted while a lease of before with a ttl of so many milliseconds may be believed in;
-    /// `None`: as long as the longest ttl that the state knows, and a little at least.
+    /// No lease is granted until an earlier lease with this TTL, in milliseconds, must have
+    /// expired. `None` uses the longest TTL in the state, with a small minimum.
     pub old_lease_ttl_ms: Option<u64>,
-    /// For the audit chain.
+    /// The reason that is recorded in the audit log.
     pub reason: String,
-    /// For the audit chain.
+    /// The principal that is recorded in the audit log.
     pub by: Principal,
-    /// For the audit chain.
+    /// The time that is recorded in the audit log.
     pub at: WallMs,
 }
 
-/// Why a data directory was not founded. It must be emptied then; a node refuses to start on it.
+/// The reason why a new data directory could not be initialized. A coordinator refuses to start on
+/// that directory, so it must be emptied.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The identity could not be written.
     #[error("cannot write the coordinator's identity file")]
     Identity(#[from] DiskIdentityError),
-    /// Snapshot or log could not be written.
     #[error("cannot write the Raft log and its snapshot")]
     Begin(#[from] StartError),
 }
@@ -79,10 +78,11 @@ fn storage_error(error: std::io::Error) -> StartError {
     StartError::Storage(error.to_string())
 }
 
-/// Reads the directory of `config`; no node may run on it (its lock is taken meanwhile).
+/// Reads the Raft directory of `config` while holding its lock. No coordinator may be running on
+/// it.
 ///
 /// # Errors
-/// [`StartError`] as for a node that had a log and starts on it: where there is none, none is made.
+/// The same [`StartError`] as for a normal start. A missing log is an error, and is not created.
 pub async fn read(config: &ConsensusConfig, vfs: Arc<dyn Vfs>) -> Result<OfflineState, StartError> {
     let mut log = open_log(config, &vfs, LogPresence::Required)?;
     let held = replay_log(config, &vfs, &mut log).await;
@@ -138,19 +138,21 @@ async fn replay_log(
 }
 
 impl OfflineState {
-    /// A state from a backup, which has neither log nor members.
+    /// Wraps the state from a backup, which has no log and no members.
     pub fn from_backup(state: ReplicatedState) -> Self {
         let committed = state.revision();
         Self { state, committed, members: Vec::new(), vote: None }
     }
 
-    /// Makes the empty directory `data_dir` that of a new cluster's first node: `own` identity, and
-    /// in the directory of `config`, below it, what [`Holding::begin`] writes. Wherever it is
-    /// interrupted, there is nothing yet, or the identity says "making" and nothing starts, or it
-    /// is complete: a node that started on a part of it would be a cluster with incarnation 1.
+    /// Initializes the empty directory `data_dir` for the first coordinator of a new cluster, with
+    /// the identity `own` and the Raft data from [`OfflineState::write_new_incarnation`].
+    ///
+    /// The identity is marked `Making` until everything is written, which prevents a start.
+    /// Otherwise a coordinator could start on a partial directory and form a cluster with
+    /// incarnation 1.
     ///
     /// # Errors
-    /// [`FoundError`]; the directory must be emptied then.
+    /// [`BootstrapError`], after which the directory must be emptied.
     pub async fn bootstrap(
         self,
         new_incarnation: &NewIncarnation,
@@ -166,12 +168,12 @@ impl OfflineState {
         Ok(end)
     }
 
-    /// Writes the state into the empty directory of `config`, followed by the begin of a new
-    /// incarnation and a membership of one. Returns the last revision.
+    /// Writes the state into the empty directory of `config`, with a new cluster incarnation and a
+    /// single voter. Returns the last revision.
     ///
     /// # Errors
-    /// [`StartError`] when the directory is not empty, the incarnation is not above the present one,
-    /// or the disk says no. The directory must be thrown away then.
+    /// [`StartError`] if the directory is not empty, the incarnation is not higher than the current
+    /// one, or a write fails. The directory must then be discarded.
     pub async fn write_new_incarnation(
         mut self,
         new_incarnation: &NewIncarnation,
@@ -200,7 +202,8 @@ impl OfflineState {
         }
         let end = begun.next();
         self.state.apply_membership(end, &[new_incarnation.node], &[]);
-        // A vote on the survivor's disk stays in force: the node that got it may still exist.
+        // Keep the vote from the survivor's disk, because the coordinator that received it may
+        // still exist.
         let own = RaftVote::new(1, new_incarnation.node.0);
         let vote = self.vote.filter(|vote| vote.leader_id.term >= 1).unwrap_or(own);
         // Revision n is the entry at index n - 1.

@@ -1,9 +1,9 @@
-//! Rounds for linearizable reads: ReadIndex, never a lease, and one round for all callers that
-//! wait.
+//! Implements linearizable reads with Raft's ReadIndex, using one quorum round for all waiting
+//! callers.
 //!
-//! A round answers only callers that were there before it began. So the answer covers everything
-//! that was acknowledged to any client before the caller asked (S11). Leader leases are not used,
-//! because they rest on clocks of equal speed without any margin.
+//! A round answers only the callers that were waiting before it began, so its result includes every
+//! write acknowledged before their calls, as the linearizable read rule (S11) requires. Leader
+//! leases are not used, because they assume equal clock rates without any margin.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::api::ConsensusError;
 use crate::consensus::{ConsensusInner, from_fatal_error, from_forward_error};
 use crate::types::revision;
 
-/// A caller that waits for a round.
+/// The channel on which a waiting caller receives its read index.
 pub(crate) type ReadIndexWaiter = oneshot::Sender<Result<Revision, ConsensusError>>;
 
-/// Callers that one round answers at most.
+/// Maximum number of callers that one ReadIndex round answers.
 const READERS_PER_ROUND: usize = 4_096;
 
-/// Waits for the next round.
+/// Waits for the next ReadIndex round and returns its result.
 pub(crate) async fn request_read_index(
     rounds: &mpsc::Sender<ReadIndexWaiter>,
     deadline: Duration,
@@ -40,7 +40,7 @@ pub(crate) async fn request_read_index(
     }
 }
 
-/// Makes rounds until the node stops.
+/// Runs ReadIndex rounds for waiting callers until Raft stops.
 pub(crate) async fn run(inner: Weak<ConsensusInner>, mut waiting: mpsc::Receiver<ReadIndexWaiter>) {
     let mut readers = Vec::new();
     loop {
@@ -54,7 +54,7 @@ pub(crate) async fn run(inner: Weak<ConsensusInner>, mut waiting: mpsc::Receiver
         let Some(inner) = inner.upgrade() else { return };
         let result = read_index_round(&inner).await;
         for reader in readers.drain(..) {
-            // A caller that gave up does not care.
+            // Sending fails only if the caller has timed out.
             let _ = reader.send(result.clone());
         }
     }

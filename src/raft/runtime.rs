@@ -1,11 +1,9 @@
-//! The runtime openraft runs on: tokio, with two hooks that a simulator needs and production never
-//! uses.
+//! The async runtime for openraft: tokio, with two hooks that only the simulator uses.
 //!
-//! Inside a [`SimNode`] scope every spawned task inherits a seed (so that election timeouts are a
-//! function of it) and a [`SimNode`] gate (so that one node of many on a thread can be frozen or
-//! killed). Outside such a scope it is plain tokio with randomness from the operating system. The
-//! types are the same either way, so the simulator runs the very code that ships. openraft's own
-//! `DeterministicRng` panics without a scope, which is why it is not used.
+//! Inside a [`SimNode`] scope, each spawned task inherits a seed that determines its election
+//! timeouts, and can be frozen or killed together with its simulated coordinator. Outside such a
+//! scope this is plain tokio with OS randomness, so the simulator runs the production code.
+//! openraft's `DeterministicRng` is not used because it panics outside a scope.
 
 use std::cell::Cell;
 use std::fmt;
@@ -29,13 +27,13 @@ tokio::task_local! {
     static SCOPE: SimTaskScope;
 }
 
-/// What a task of a simulated node carries.
+/// The task-local data of a simulated coordinator's task.
 struct SimTaskScope {
     seed: Cell<u64>,
     node: SimNode,
 }
 
-/// One simulated node's life: all its tasks share it.
+/// One simulated coordinator process, through which all its tasks can be frozen or killed.
 #[derive(Clone)]
 pub struct SimNode(Arc<Mutex<SimProcessState>>);
 
@@ -62,18 +60,18 @@ impl fmt::Debug for SimNode {
 }
 
 impl SimNode {
-    /// A node that runs.
+    /// Creates a simulated process in the running state.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(SimProcessState::default())))
     }
 
-    /// Runs `future` as a part of this node; what it spawns belongs to it too.
+    /// Runs `future` as part of this simulated process. Tasks that it spawns belong to the process
+    /// too.
     pub fn scope<F: Future>(&self, seed: u64, future: F) -> impl Future<Output = F::Output> {
         SCOPE.scope(SimTaskScope { seed: Cell::new(seed), node: self.clone() }, future)
     }
 
-    /// Spawns `future` as a task of this node: it stops while the node is frozen and ends when the
-    /// node is killed.
+    /// Spawns `future` as a task that is frozen and killed together with this simulated process.
     pub fn spawn<F>(&self, seed: u64, future: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -89,12 +87,12 @@ impl SimNode {
         task
     }
 
-    /// Stops every task where it stands, as SIGSTOP would; timers run on and fire late.
+    /// Suspends all tasks, like SIGSTOP. Time keeps passing, so their timers fire late.
     pub fn freeze(&self) {
         self.0.lock().frozen = true;
     }
 
-    /// Lets the tasks go on.
+    /// Resumes the frozen tasks.
     pub fn thaw(&self) {
         let waiting = {
             let mut gate = self.0.lock();
@@ -104,12 +102,11 @@ impl SimNode {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// Whether the node is frozen.
     pub fn is_frozen(&self) -> bool {
         self.0.lock().frozen
     }
 
-    /// Ends every task where it stands, as SIGKILL would: none runs another instruction.
+    /// Terminates all tasks immediately, like SIGKILL.
     pub fn kill(&self) {
         let tasks = {
             let mut gate = self.0.lock();
@@ -120,12 +117,13 @@ impl SimNode {
         tasks.iter().for_each(AbortHandle::abort);
     }
 
-    /// Whether the node was killed.
+    /// True if this simulated process was killed.
     pub fn is_dead(&self) -> bool {
         self.0.lock().dead
     }
 
-    /// Returns when the node may run; `false` if it never will.
+    /// True if this process's tasks may run now. While it is frozen, registers the task to be woken
+    /// when it resumes.
     fn may_run(&self, cx: &Context<'_>) -> bool {
         let mut gate = self.0.lock();
         if gate.frozen && !gate.dead {
@@ -135,7 +133,7 @@ impl SimNode {
     }
 }
 
-/// A task that only runs while its node does.
+/// A future that is polled only while its simulated process is running.
 struct SuspendableFuture<T> {
     node: SimNode,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
@@ -149,8 +147,8 @@ impl<T> Future for SuspendableFuture<T> {
     }
 }
 
-/// SplitMix64: a bijection with good avalanche; two constants give two independent streams, so a
-/// child's seeds never repeat its parent's.
+/// Derives a seed with SplitMix64. Different values of `gamma` give independent sequences, so that
+/// a child task's seeds do not repeat its parent's.
 fn derive_seed(seed: u64, gamma: u64) -> u64 {
     let z = seed.wrapping_add(gamma);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -158,7 +156,7 @@ fn derive_seed(seed: u64, gamma: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The next seed of this task and its node, when it is simulated.
+/// Returns this task's next seed and its simulated process, or `None` outside a simulation.
 fn next_seed() -> Option<(u64, SimNode)> {
     SCOPE
         .try_with(|scope| {
@@ -175,7 +173,8 @@ pub(crate) fn next_aligned_instant(origin: Instant, period: Duration) -> Instant
     now + (period - Duration::from_nanos(((now - origin).as_nanos() % period.as_nanos()) as u64))
 }
 
-/// Tokio, with the hooks described above.
+/// The runtime for openraft: tokio, with deterministic seeds and suspendable tasks inside a
+/// simulation.
 #[derive(Debug)]
 pub struct RaftRuntime(TokioRuntime);
 

@@ -1,7 +1,8 @@
-//! Answers other nodes. The identity of the calling node was checked before.
+//! Handles Raft RPCs from other coordinators, whose identity has already been verified.
 //!
-//! It must never let a vote out of a node that may not vote (admission, quarantine) or cannot
-//! remember one (full disk), and never hand openraft what it would panic on.
+//! A coordinator refuses to vote if it has not been admitted, is quarantined, or could not persist
+//! the vote because its disk is full. Requests are validated first, because openraft panics on
+//! protocol violations.
 
 use std::sync::atomic::Ordering;
 
@@ -23,10 +24,10 @@ fn transport_error(why: impl std::fmt::Display) -> TransportError {
 }
 
 impl Consensus {
-    /// Answers a unary call of another node.
+    /// Handles a unary Raft RPC from another coordinator.
     ///
     /// # Errors
-    /// [`TransportError`] when the body is not readable or votes are not allowed here.
+    /// [`TransportError`] if the body cannot be decoded, or this coordinator may not vote.
     pub async fn handle(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, TransportError> {
         let raft = &self.inner.raft;
         match kind {
@@ -59,14 +60,14 @@ impl Consensus {
         }
     }
 
-    /// Answers a replication stream of another node, one answer per request, in order. It ends
-    /// after the first request that is refused.
+    /// Handles a replication stream from the leader, with one response per request, in order. The
+    /// stream ends at the first refused request.
     pub fn handle_append_stream(
         &self,
         input: BoxStream<'static, Bytes>,
     ) -> BoxStream<'static, Result<Bytes, TransportError>> {
         let inner = self.inner.clone();
-        // What cannot be handed on ends the input; the answers given until then stay good.
+        // An invalid or refused request ends the input. The responses sent before it remain valid.
         let requests = input
             .map(move |body| {
                 let request = wire::decode_append(&body)?;
@@ -89,11 +90,11 @@ impl Consensus {
             .boxed()
     }
 
-    /// Installs a snapshot another node sent.
+    /// Installs a snapshot that the leader sent.
     ///
     /// # Errors
-    /// [`TransportError`] when it is not readable, contradicts what is committed here, or storage
-    /// failed.
+    /// [`TransportError`] if the snapshot cannot be decoded, contradicts this coordinator's
+    /// committed entries, or cannot be stored.
     pub async fn handle_snapshot(
         &self,
         head: Bytes,
@@ -117,8 +118,8 @@ impl Consensus {
         Ok(wire::encode(&answer))
     }
 
-    /// Whether this node votes and campaigns. A node that was not admitted, or whose disk went
-    /// back in time, must not.
+    /// Sets whether this coordinator may vote and campaign. It must do neither if it has not been
+    /// admitted or its disk was rolled back.
     pub fn set_votes_allowed(&self, allowed: bool) {
         self.inner.votes_allowed.store(allowed, Ordering::Release);
         self.inner.update_campaigning();
@@ -126,12 +127,13 @@ impl Consensus {
 }
 
 impl ConsensusInner {
-    /// Campaigning is off where voting is, and while a vote could not be written down.
+    /// Allows openraft to start elections only while this coordinator may vote and can persist a
+    /// vote.
     pub(crate) fn update_campaigning(&self) {
         let mut campaigns = self.campaigning_enabled.lock();
         let may =
             self.votes_allowed.load(Ordering::Acquire) && self.log.storage_problem().is_empty();
-        // Each call wakes the engine.
+        // Call openraft only on a change, because each call wakes its core task.
         if std::mem::replace(&mut *campaigns, may) != may {
             self.raft.runtime_config().elect(may);
         }
@@ -152,8 +154,8 @@ impl ConsensusInner {
         self.check_storage().map_err(transport_error)
     }
 
-    /// With a full disk only heartbeats of the leader we know are answered: they need nothing
-    /// written.
+    /// Refuses appends while the disk is full, except for heartbeats from the known leader, which
+    /// need no write.
     fn check_can_append(
         &self,
         request: &AppendEntriesRequest<Types>,

@@ -1,5 +1,6 @@
-//! Keeps [`ConsensusStatus`] current: at once where leadership or membership changes, ten times a
-//! second for the rest, so that a busy node does not pay for it with every entry.
+//! Keeps [`ConsensusStatus`] up to date. Leadership and membership changes are published
+//! immediately, and the other fields ten times per second, so that a busy coordinator does not pay
+//! for an update per entry.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -16,10 +17,11 @@ use crate::consensus::ConsensusInner;
 use crate::runtime::{RaftRuntime, next_aligned_instant};
 use crate::types::{revision, revision_of};
 
-/// How old the figures that change with every entry may be. Twice that while nothing is applied.
+/// Update interval of the status fields that change with every entry. It doubles while no entries
+/// are applied.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An error with all its causes, in one line.
+/// Formats an error and all its causes on one line.
 pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -30,7 +32,7 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Publishes until the node stops.
+/// Publishes status updates until Raft stops.
 pub(crate) async fn run(
     inner: Weak<ConsensusInner>,
     out: watch::Sender<ConsensusStatus>,
@@ -55,13 +57,13 @@ pub(crate) async fn run(
         let Some(inner) = inner.upgrade() else { return };
         publish(&inner, &out);
         if is_closed {
-            // The engine is gone; what was just published says so. Nothing changes any more.
+            // openraft has stopped, and the status just published is the final one.
             return;
         }
     }
 }
 
-/// Publishes the status as it is now.
+/// Publishes the current status if it has changed.
 pub(crate) fn publish(inner: &ConsensusInner, out: &watch::Sender<ConsensusStatus>) {
     let now = current(inner);
     out.send_if_modified(|old| {
@@ -112,7 +114,7 @@ pub(crate) fn current(inner: &ConsensusInner) -> ConsensusStatus {
     }
 }
 
-/// Time since an instant of the engine's clock.
+/// Returns the milliseconds elapsed since `at` on openraft's clock.
 pub(crate) fn millis_since(at: <RaftRuntime as openraft::AsyncRuntime>::Instant) -> u64 {
     let now = <RaftRuntime as openraft::AsyncRuntime>::Instant::now();
     now.saturating_duration_since(at).as_millis() as u64

@@ -1,9 +1,9 @@
-//! The types openraft is instantiated with, once for production and simulator alike.
+//! The concrete types for openraft's generics, shared by production and the simulator.
 //!
-//! Leader ids are openraft's "advanced" ones, ordered by (term, node): two candidates of one term
-//! do not split the vote, the higher id wins at once. Leases must survive a change of leader
-//! (protocol.md C6), and a split vote is the longest thing that can happen in one. So the unit of
-//! leadership is the leader id, not the term alone.
+//! Leader ids are openraft's "advanced" kind, ordered by term and then coordinator id, so the
+//! higher of two candidates in one term wins without a split vote. This matters because the lease
+//! timing budget (C6) must allow for an election, and a split vote is its slowest case. A period of
+//! leadership is therefore identified by the leader id, and not by the term alone.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ use crate::api::RaftMember;
 use crate::machine::{SnapshotData, StateMachine};
 use crate::runtime::RaftRuntime;
 
-/// One encoded `regent_core::command::Entry`; opaque here.
+/// An encoded `regent_core::command::RaftLogEntry`, which Raft treats as opaque bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryBytes(pub Bytes);
 
@@ -33,7 +33,7 @@ impl fmt::Display for EntryBytes {
     }
 }
 
-/// What applying an entry answered.
+/// The state machine's reply to an applied entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ApplyResponse(pub Reply);
 
@@ -44,7 +44,7 @@ impl fmt::Display for ApplyResponse {
 }
 
 openraft::declare_raft_types!(
-    /// Regent's instance of openraft.
+    /// Regent's type configuration for openraft.
     pub(crate) Types:
         D = EntryBytes,
         R = ApplyResponse,
@@ -61,13 +61,13 @@ pub(crate) type SnapshotMeta = SnapshotMetaOf<Types>;
 pub(crate) type Snapshot = SnapshotOf<Types, SnapshotData>;
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
-/// The revision of the entry at a log index. The log begins at index 0, revisions at 1, so that
-/// revision 0 always means "nothing".
+/// Converts a Raft log index to a revision. Indexes start at 0 and revisions at 1, so that revision
+/// 0 always means "none".
 pub(crate) fn revision(index: u64) -> Revision {
     Revision(index + 1)
 }
 
-/// The revision of a log id; 0 for none.
+/// Converts a log id to a revision, and `None` to revision 0.
 pub(crate) fn revision_of(id: Option<LogId>) -> Revision {
     id.map_or(Revision(0), |id| revision(id.index()))
 }

@@ -1,22 +1,22 @@
-//! The bodies of Raft calls: one version byte, then postcard.
+//! Encodes Raft RPC bodies as one version byte followed by postcard.
 //!
-//! The format of openraft's types changes between its releases, hence the version byte: a node
-//! refuses what it cannot read instead of misreading it. Decoding must never panic, and what was
-//! decoded is checked before openraft sees it, because openraft asserts what a peer that follows
-//! the protocol cannot violate, and a failed assertion would stop the node.
+//! The version byte lets a coordinator refuse a format that it does not know, since openraft's
+//! types change between releases. Decoding never panics, and decoded messages are validated,
+//! because openraft asserts that peers follow the protocol and a failed assertion would stop the
+//! coordinator.
 //!
 //! # When the types change
 //!
-//! Nodes of two neighbouring releases run together, and meta data of snapshots lies on disks in this
-//! format too. So the release that brings version N + 1
+//! Coordinators of two adjacent releases run together, and snapshot metadata on disk uses this
+//! format too. The release that introduces version N + 1 must therefore:
 //!
-//! 1. reads N and N + 1: types of its own, with the old fields in the old order, become openraft's;
-//! 2. writes N until the replicated feature level says that every member reads N + 1
-//!    (`regent_core::state::version`); from then on it writes N + 1;
-//! 3. answers a call in the version of the call, which its sender reads.
+//! - read both N and N + 1, by converting its own copies of the old types into openraft's;
+//! - write N until the feature level shows that every member reads N + 1
+//!   (`regent_core::state::version`);
+//! - answer each call in the version of that call.
 //!
-//! The next release may stop to write N. It reads N for as long as it opens disks of that time. The
-//! golden files `raft-*.txt` fail when one of these is forgotten.
+//! The following release may stop writing N, but must read N as long as it supports data
+//! directories of that age. The golden files `raft-*.txt` detect a forgotten step.
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry as _;
@@ -27,10 +27,11 @@ use serde::{Deserialize, Serialize};
 use crate::api::TransportError;
 use crate::types::{LogId, RaftVote, SnapshotMeta, Types};
 
-/// The only format so far. Where a type of openraft has changed since, this file has the earlier form.
+/// The only wire format so far. Where an openraft type has changed since, this file defines the
+/// earlier form.
 pub(crate) const WIRE_VERSION: u8 = 1;
 
-/// What comes before a snapshot's data.
+/// The header that precedes a snapshot's data: the sender's vote and the snapshot metadata.
 pub(crate) type SnapshotHead = (RaftVote, SnapshotMeta);
 
 /// A request for a vote or a pre-vote.
@@ -38,7 +39,7 @@ pub(crate) type SnapshotHead = (RaftVote, SnapshotMeta);
 pub(crate) struct VoteRequest {
     vote: RaftVote,
     last_log_id: Option<LogId>,
-    /// A leader has told the candidate to campaign. The format does not say which leader.
+    /// True if a leader told the candidate to campaign. The format does not record which leader.
     leadership_transfer: bool,
 }
 
@@ -50,10 +51,11 @@ impl From<openraft::raft::VoteRequest<Types>> for VoteRequest {
 }
 
 impl VoteRequest {
-    /// The request for a voter whose own vote is `current`.
+    /// Converts the request for a voter whose own vote is `current`.
     ///
-    /// A transfer counts as ordered by the leader that the voter follows. So a delayed transfer can unseat a
-    /// later leader. That costs an election and no safety, because no read relies on a leader's lease (S11).
+    /// A leadership transfer is attributed to the leader that the voter follows, so a delayed
+    /// transfer can depose a later leader. That causes an election but is safe, because the
+    /// linearizable read rule (S11) does not rely on leader leases.
     pub(crate) fn for_voter(self, current: RaftVote) -> openraft::raft::VoteRequest<Types> {
         let Self { vote, last_log_id, leadership_transfer } = self;
         let leadership_transfer_from = leadership_transfer.then_some(current);
@@ -61,11 +63,11 @@ impl VoteRequest {
     }
 }
 
-/// The answer to an append request outside a stream.
+/// The response to an append request that was sent as a unary call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum AppendEntriesResponse {
     Success,
-    /// The follower has taken the entries up to this one. No release sends it.
+    /// The follower accepted the entries up to this log id. No release sends this variant.
     PartialSuccess(Option<LogId>),
     Conflict,
     HigherVote(RaftVote),
@@ -81,13 +83,13 @@ impl From<AppendResult<Types>> for AppendEntriesResponse {
     }
 }
 
-/// Wraps `body`.
+/// Encodes a message, prefixed with the version byte.
 pub(crate) fn encode<T: Serialize>(body: &T) -> Bytes {
     let bytes = postcard::to_extend(body, vec![WIRE_VERSION]);
     Bytes::from(bytes.expect("Raft messages have no type postcard refuses"))
 }
 
-/// Unwraps a body.
+/// Checks the version byte and decodes a message.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TransportError> {
     match bytes.split_first() {
         None => Err(TransportError("the Raft message is empty".into())),
@@ -104,7 +106,7 @@ fn protocol_violation(what: &str) -> TransportError {
     TransportError(format!("the Raft message violates the protocol: {what}"))
 }
 
-/// Unwraps an append request and checks what openraft takes for granted.
+/// Decodes an append request, and validates the conditions that openraft assumes.
 pub(crate) fn decode_append(bytes: &[u8]) -> Result<AppendEntriesRequest<Types>, TransportError> {
     let request: AppendEntriesRequest<Types> = decode(bytes)?;
     check_vote(&request.vote)?;
@@ -112,7 +114,7 @@ pub(crate) fn decode_append(bytes: &[u8]) -> Result<AppendEntriesRequest<Types>,
     let mut before: Option<LogId> = request.prev_log_id;
     for entry in &request.entries {
         let id = entry.log_id();
-        // An absent predecessor means "the very beginning": index 0.
+        // An entry without a predecessor must have index 0.
         let due = before.map_or(Some(0), |b| b.index().checked_add(1));
         if Some(id.index()) != due {
             return Err(protocol_violation("the entries are not consecutive"));
@@ -141,13 +143,14 @@ pub(crate) fn decode_append(bytes: &[u8]) -> Result<AppendEntriesRequest<Types>,
     Ok(request)
 }
 
-/// Only an elected leader sends entries and snapshots.
+/// Refuses a vote that is not committed, because only an elected leader may send entries and
+/// snapshots.
 pub(crate) fn check_vote(vote: &RaftVote) -> Result<(), TransportError> {
     if vote.is_committed() { Ok(()) } else { Err(protocol_violation("the sender was not elected")) }
 }
 
-/// Unwraps the head of a snapshot and checks what openraft asserts about it, given what is
-/// committed here.
+/// Decodes a snapshot header, and validates the conditions that openraft asserts. `committed` is
+/// this coordinator's last committed entry.
 pub(crate) fn decode_snapshot_header(
     bytes: &[u8],
     committed: Option<LogId>,

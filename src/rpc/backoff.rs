@@ -1,42 +1,44 @@
-//! Pauses between attempts, each twice as long as the one before.
+//! Exponential backoff, in which each delay is twice as long as the previous one.
 
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 
-/// Exponential backoff without an end. The caller has the deadline, and adds the jitter that it needs.
+/// Exponential backoff with no limit on the number of attempts. The caller enforces the deadline
+/// and adds any jitter.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     initial_delay: Duration,
     max_delay: Duration,
-    /// Pauses that were taken since the last reset.
+    /// Number of delays returned since the last reset.
     attempts: u32,
 }
 
-/// After this many doublings, a millisecond is longer than any limit.
+/// Cap on the exponent. After this many doublings, even one millisecond exceeds any maximum delay.
 const MAX_DOUBLINGS: u32 = 40;
 
 impl Backoff {
-    /// Pauses from `first` up to `longest`.
+    /// Creates a backoff whose delays grow from `initial_delay` to `max_delay`.
     pub const fn new(initial_delay: Duration, max_delay: Duration) -> Self {
         Self { initial_delay, max_delay, attempts: 0 }
     }
 
-    /// The pause after `doublings` earlier ones, for a caller that counts its failures itself.
+    /// Returns the delay that follows `doublings` earlier delays, for a caller that counts its own
+    /// failures.
     pub fn delay_after(&self, doublings: u32) -> Duration {
         let pauses = ExponentialBuilder::new().with_min_delay(self.initial_delay);
         let mut pauses = pauses.with_max_delay(self.max_delay).without_max_times().build();
         pauses.nth(doublings.min(MAX_DOUBLINGS) as usize).unwrap_or(self.max_delay)
     }
 
-    /// The next pause.
+    /// Returns the next delay, and doubles the following one.
     pub fn next_delay(&mut self) -> Duration {
         let pause = self.delay_after(self.attempts);
         self.attempts = self.attempts.saturating_add(1);
         pause
     }
 
-    /// Begins again with the first pause.
+    /// Returns to the initial delay.
     pub fn reset(&mut self) {
         self.attempts = 0;
     }

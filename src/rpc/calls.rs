@@ -1,7 +1,8 @@
-//! Asking one node: small calls share one stream, large ones go by themselves.
+//! Sends unary RPCs to one coordinator. Small calls are multiplexed over one shared stream, and
+//! large calls are sent as ordinary gRPC calls.
 //!
-//! A node that does not carry a method over a stream, or knows no such stream, is asked with a call
-//! by itself, so that clients and nodes of different versions get along.
+//! If the coordinator does not support the stream, or a method on it, the call falls back to
+//! ordinary gRPC, so that different releases can work together.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,35 +19,36 @@ use crate::method::{decode, encode, send};
 use crate::mux::{Mux, MuxLimits, MuxOutcome, MuxRequest};
 use crate::pb::v1::call_service_client::CallServiceClient;
 
-/// Metadata of a call and of its answer: what the node's log calls it.
+/// The gRPC metadata key for the id under which the coordinator logs a call.
 pub const REQUEST_ID: &str = "x-request-id";
 
-/// The methods that nodes carry over a stream.
+/// The paths of the methods that coordinators accept on the shared stream.
 pub mod method {
     /// Opens a session.
     pub const OPEN_SESSION: &str = crate::method::OPEN_SESSION.path;
-    /// Ends one.
+    /// Closes a session.
     pub const CLOSE_SESSION: &str = crate::method::CLOSE_SESSION.path;
-    /// Asks for the lead.
+    /// Campaigns for leadership of an election.
     pub const CAMPAIGN: &str = crate::method::CAMPAIGN.path;
-    /// Gives it up.
+    /// Gives up leadership of an election.
     pub const RESIGN: &str = crate::method::RESIGN.path;
-    /// Publishes a value.
+    /// Publishes the election leader's value.
     pub const PROCLAIM: &str = crate::method::PROCLAIM.path;
-    /// Reads one election.
+    /// Reads the current leader of an election.
     pub const LEADER: &str = crate::method::LEADER.path;
-    /// All of them.
+    /// All methods that can use the shared stream.
     pub const ALL: [&str; 6] = [OPEN_SESSION, CLOSE_SESSION, CAMPAIGN, RESIGN, PROCLAIM, LEADER];
 }
 
-/// Requests in one message of the stream: far below the largest message a node takes there. Calls
-/// under way: below what a node has of one stream by default.
+/// Limits of the shared stream. The batch size is far below the coordinator's message limit, and
+/// the number of concurrent calls is below its default limit per stream.
 const MUX_LIMITS: MuxLimits =
     MuxLimits { batch_bytes: MAX_CALL_BATCH_BYTES / 4, max_in_flight: 768 };
-/// A request above this goes by itself, so that others do not wait behind it.
+/// A request larger than this is sent as an ordinary gRPC call, so that it does not delay others on
+/// the shared stream.
 const MAX_MULTIPLEXED_BYTES: usize = MAX_CALL_BATCH_BYTES / 8;
 
-/// Calls to one node; clones share its stream.
+/// A connection for RPCs to one coordinator. Clones share its multiplexed stream.
 #[derive(Clone)]
 pub struct CoordinatorCalls {
     inner: Arc<CallsInner>,
@@ -55,7 +57,7 @@ pub struct CoordinatorCalls {
 struct CallsInner {
     channel: Channel,
     stream: Mutex<Option<Mux>>,
-    /// The node knows no such stream.
+    /// True once the coordinator has reported that it does not support the shared stream.
     mux_unsupported: AtomicBool,
 }
 
@@ -66,22 +68,22 @@ impl std::fmt::Debug for CoordinatorCalls {
 }
 
 impl CoordinatorCalls {
-    /// Over `channel`. Nothing is sent yet.
+    /// Wraps `channel`. The shared stream is opened on first use.
     pub fn new(channel: Channel) -> Self {
         let (stream, mux_unsupported) = (Mutex::default(), AtomicBool::new(false));
         Self { inner: Arc::new(CallsInner { channel, stream, mux_unsupported }) }
     }
 
-    /// The channel, for what is not a small call.
+    /// Returns the underlying channel, for RPCs that do not use the shared stream.
     pub fn channel(&self) -> Channel {
         self.inner.channel.clone()
     }
 
-    /// Calls `method` (one of [`method`], whose types `Q` and `A` must be); the node answers within
-    /// `left`. The caller bounds its own wait.
+    /// Calls `method`, one of the paths in [`method`], whose request and response types must be `Q`
+    /// and `A`. `left` is the coordinator's time limit; the caller must apply its own timeout.
     ///
     /// # Errors
-    /// The node's status; one without details when the connection broke.
+    /// The coordinator's status, or a status without details if the connection broke.
     pub async fn unary<Q, A>(
         &self,
         method: &'static str,
@@ -96,7 +98,7 @@ impl CoordinatorCalls {
         decode(answer.into_inner()).map(Response::new)
     }
 
-    /// [`Calls::unary`] over bytes.
+    /// Like [`CoordinatorCalls::unary`], but with an encoded request and response.
     pub(crate) async fn send(
         &self,
         method: &'static str,
@@ -132,7 +134,8 @@ impl CoordinatorCalls {
         let (stream, is_new) = self.get_or_open_stream();
         let asked = stream.call(MuxRequest::new(method, body.clone(), until)).await;
         match asked {
-            // The stream ended with its connection before this call left: a new one may fare better.
+            // The stream's connection ended before this call was sent, so retry once on a new
+            // stream.
             MuxOutcome::NotSent(_) if !is_new && Instant::now() < until => {
                 self.get_or_open_stream().0.call(MuxRequest::new(method, body, until)).await
             }
@@ -140,7 +143,7 @@ impl CoordinatorCalls {
         }
     }
 
-    /// The stream, and whether it was made just now.
+    /// Returns the shared stream, opening it if necessary, and whether it was just opened.
     fn get_or_open_stream(&self) -> (Mux, bool) {
         let mut stream = self.inner.stream.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(open) = stream.as_ref().filter(|open| !open.is_closed()) {

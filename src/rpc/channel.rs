@@ -1,8 +1,8 @@
-//! A channel to one node: dials when first used, again when the connection broke, with whatever
-//! certificates are in force at that moment.
+//! Creates a gRPC channel to one coordinator. The channel connects on first use and after each
+//! disconnection, with the TLS certificates that are current at that time.
 //!
-//! The URI says `http://` because TLS is done in the connector ([`Tls::dial`]); tonic refuses
-//! `https://` when its own TLS is compiled out.
+//! The URI uses `http://` because the connector ([`Tls::dial`]) performs TLS, and tonic refuses
+//! `https://` when it is built without its own TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use tonic::transport::{Channel, Endpoint};
 use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use crate::tls::{ExpectPeer, Tls};
 
-/// How to dial.
+/// Timeouts and flow control settings of a connection to a coordinator.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelOptions {
-    /// Longest wait for TCP and TLS.
+    /// Time limit for the TCP connection and the TLS handshake together.
     pub connect_timeout: Duration,
-    /// After this long without a frame the peer is asked for a sign of life.
+    /// Idle time after which an HTTP/2 ping is sent.
     pub keepalive_interval: Duration,
-    /// Without one for this long the connection is given up.
+    /// The connection is closed if a ping stays unanswered for this long.
     pub keepalive_timeout: Duration,
-    /// HTTP/2 windows of stream and connection, in bytes; `None`: 64 KiB. Snapshots and append
-    /// streams among nodes want more.
+    /// HTTP/2 stream and connection window size in bytes, or `None` for 64 KiB. Snapshots and
+    /// replication between coordinators need more.
     pub window: Option<u32>,
 }
 
@@ -40,18 +40,18 @@ impl Default for ChannelOptions {
     }
 }
 
-/// Not `host:port`.
+/// An address that does not have the form `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{address:?} is not a valid address; use <host>:<port>")]
 pub struct BadAddress {
-    /// What was given.
+    /// The rejected address.
     pub address: String,
 }
 
-/// The `host:port` of an address. Other tools write it as `https://host:port`.
+/// Returns the `host:port` part of an address, which may also be written as `https://host:port`.
 ///
 /// # Errors
-/// It has no host or no port, another scheme, or a path.
+/// Fails if the address lacks a host or port, or has another scheme or a path.
 pub fn host_port(address: &str) -> Result<&str, BadAddress> {
     let plain = address.strip_prefix("https://").map_or(address, |it| it.trim_end_matches('/'));
     let is_whole = |(host, port): (&str, &str)| {
@@ -63,10 +63,11 @@ pub fn host_port(address: &str) -> Result<&str, BadAddress> {
     }
 }
 
-/// A lazy channel to `address` (`host:port`), at which `expect` must answer.
+/// Creates a channel to `address` (`host:port`) that connects on first use, and verifies that the
+/// peer is `expect`.
 ///
 /// # Errors
-/// [`BadAddress`]; nothing is dialled here.
+/// [`BadAddress`] if the address is malformed.
 pub fn connect_lazy(
     address: &str,
     tls: Arc<Tls>,
@@ -76,7 +77,8 @@ pub fn connect_lazy(
     connect_with(address, tls, expect, options, None)
 }
 
-/// As [`connect_lazy`]. A connection ends when its data stays unacknowledged for `patience`.
+/// Like [`connect_lazy`], but also closes a connection whose sent data stays unacknowledged for
+/// `ack_timeout`.
 pub(crate) fn connect_with(
     address: &str,
     tls: Arc<Tls>,
@@ -98,8 +100,9 @@ pub(crate) fn connect_with(
     let address: Arc<str> = Arc::from(address);
     let dial = move |_: http::Uri| {
         let (tls, expect, address) = (Arc::clone(&tls), expect.clone(), Arc::clone(&address));
-        // Tonic's own timeout is not reported as a failure to connect. A caller could then not tell that
-        // its request was never sent, and would not try another coordinator.
+        // Apply the timeout here, because tonic does not report its own timeout as a connection
+        // failure. The caller could then not tell that its request was never sent, and would not
+        // try another coordinator.
         async move {
             let limit = options.connect_timeout;
             match timeout(limit, tls.dial_with(&address, &expect, ack_timeout)).await {

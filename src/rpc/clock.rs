@@ -1,9 +1,9 @@
-//! Reading the clocks of this machine. The only place that does; everything else is handed
-//! [`Reading`]s, so that a test can hand in its own.
+//! Reads this machine's clocks. Other code receives [`ClockReading`] values, so that tests can
+//! supply their own.
 //!
-//! `std::time::Instant` and tokio's are CLOCK_MONOTONIC and stop in a suspend: a lease counted with
-//! them would outlive itself. So both CLOCK_BOOTTIME (goes on) and CLOCK_MONOTONIC_RAW (is not
-//! slewed) are read, and the longer difference is believed (protocol.md C).
+//! `std::time::Instant` and tokio use `CLOCK_MONOTONIC`, which stops during a suspend and would
+//! make a lease last too long. Leases therefore use both `CLOCK_BOOTTIME`, which keeps running, and
+//! `CLOCK_MONOTONIC_RAW`, which is not slewed, and take the larger elapsed time.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -11,13 +11,13 @@ use regent_core::agent::idle_polling::{STANDBY_IDLE_INTERVAL, TICK_INTERVAL};
 use regent_core::time::{ClockReading, Micros, WallMs};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// Where readings come from.
+/// A source of time, which tests and simulations can replace.
 pub trait Clock: Send + Sync + 'static {
-    /// Both lease clocks, read one right after the other.
+    /// Reads `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC_RAW`, the two clocks that time leases.
     fn now(&self) -> ClockReading;
-    /// Wall time, for people only.
+    /// Returns the wall-clock time, which is never used to time a lease.
     fn wall(&self) -> WallMs;
-    /// Names this boot of the machine; `None`: not known.
+    /// Returns the id of the machine's current boot, or `None` if it is unknown.
     fn boot(&self) -> Option<String> {
         boot_id().ok()
     }
@@ -48,19 +48,21 @@ fn micros(time: Timespec) -> u64 {
     seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000)
 }
 
-/// Names this boot of the machine: readings of two boots must never be compared.
+/// Returns the kernel's boot id. Clock readings from different boots must never be compared.
 ///
 /// # Errors
-/// When `/proc` is not there or not readable.
+/// Fails if `/proc` is missing or unreadable.
 pub fn boot_id() -> std::io::Result<String> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     Ok(text.trim().to_owned())
 }
 
-/// The time since the resting agents of `service` last reported together, as far as their wall clocks agree.
-/// Their renewals then share an entry of the log. A wrong wall clock only costs processor time.
+/// Returns the time since the last wall-clock instant at which all idle agents of `service` report
+/// together, so that their renewals share one Raft log entry. A wrong wall clock only costs CPU
+/// time.
 pub fn since_aligned_report(service: &str, wall: WallMs) -> Micros {
-    /// With so few instants a node wakes once for many packets, and a burst is still short.
+    /// Spacing of the reporting instants. It is coarse enough that a coordinator wakes once for
+    /// many packets, and fine enough to keep bursts short.
     const STEP_US: u64 = TICK_INTERVAL.0 / 2;
     let mix = |sum: u64, byte| (sum ^ u64::from(byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let ahead_us = (service.bytes().fold(0, mix) >> 32) * STEP_US;

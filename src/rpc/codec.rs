@@ -1,7 +1,7 @@
-//! The codec of all generated clients and servers: prost with small buffers.
+//! The codec of all generated gRPC clients and servers: prost with small buffers.
 //!
-//! tonic's default takes 8 KiB from the allocator for each message in each direction. Most of
-//! ours take less than 200 bytes, and a larger message makes its buffer grow.
+//! By default tonic allocates 8 KiB per message in each direction. Most of Regent's messages are
+//! under 200 bytes, and the buffer grows for larger ones.
 
 use std::marker::PhantomData;
 
@@ -11,12 +11,12 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-/// First size of a message's buffer.
+/// Initial size of a message buffer.
 const BUFFER_BYTES: usize = 512;
-/// A stream hands on what it has encoded at this size, though more messages are ready.
+/// A stream passes its encoded data on at this size, even if more messages are ready.
 const YIELD_BYTES: usize = 32 * 1024;
 
-/// Encodes `T`, decodes `U`.
+/// A prost codec with small initial buffers, which encodes `T` and decodes `U`.
 #[derive(Debug, Clone)]
 pub struct SmallCodec<T, U>(PhantomData<(T, U)>);
 
@@ -45,7 +45,7 @@ where
     }
 }
 
-/// Passes the bytes of a message on unchanged.
+/// A codec that passes message bytes through unchanged.
 #[derive(Clone)]
 pub(crate) struct RawCodec;
 

@@ -1,11 +1,10 @@
-//! A bounded room for connections, in which a crowd from one address pushes out itself.
+//! Limits the number of connections on a port, without letting a flood of idle connections lock
+//! others out.
 //!
-//! A port that refuses the newest connection when it is full is closed by a thousand silent sockets. Here
-//! the newest connection always gets a seat, and the address with the most idle connections loses its oldest
-//! one. A peer that speaks at once is therefore served, however many silent ones there are.
-//!
-//! A connection that waits for this process is never sent away. When such connections have all seats, the
-//! port leaves new ones to the kernel's queue.
+//! A listener that refused new connections when full could be blocked by a thousand silent sockets.
+//! Instead, the source address with the most idle connections loses its oldest one, so a peer that
+//! sends its request promptly is always served. A connection that is waiting for this process is
+//! never evicted. If such connections fill all slots, new ones wait in the kernel's queue.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -20,10 +19,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// A connection that was told to go is gone in a moment.
+/// How long to wait for an evicted connection to close before evicting another.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The room of one port.
+/// Limits the connections of one port, and evicts idle connections when all slots are taken.
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     max_connections: usize,
@@ -34,7 +33,7 @@ pub struct ConnectionLimiter {
 #[derive(Debug, Default)]
 struct OccupiedSlots {
     next_id: u64,
-    /// By number, so that the oldest comes first.
+    /// The connections by id, so that the oldest comes first.
     by_age: BTreeMap<u64, SlotOccupant>,
 }
 
@@ -46,14 +45,15 @@ struct SlotOccupant {
     eviction: Arc<EvictionSignal>,
 }
 
-/// Tells one connection to go.
+/// Signals to one connection that it must close.
 #[derive(Debug, Default)]
 struct EvictionSignal {
     is_set: AtomicBool,
     waker: AtomicWaker,
 }
 
-/// What counts as one address: a machine gets a whole /64 of IPv6.
+/// The source that connections are counted by: an IPv4 address, or an IPv6 /64 prefix, because one
+/// machine usually has a whole /64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SourceAddress(u128);
 
@@ -66,7 +66,7 @@ impl From<IpAddr> for SourceAddress {
     }
 }
 
-/// The seat of one connection, until it is dropped.
+/// The slot of one connection, which is released when this value is dropped.
 #[derive(Debug)]
 pub struct ConnectionSlot {
     limiter: Arc<ConnectionLimiter>,
@@ -75,7 +75,7 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionLimiter {
-    /// A room for `seats` connections, at least one.
+    /// Creates a limiter with `max_connections` slots, but at least one.
     pub fn new(max_connections: usize) -> Arc<Self> {
         Arc::new(Self {
             max_connections: max_connections.max(1),
@@ -84,17 +84,19 @@ impl ConnectionLimiter {
         })
     }
 
-    /// Takes a seat for a connection from `address`, idle at first. Where all are taken, sends an idle
-    /// connection away and waits until it is gone, so there are never more than there are seats.
+    /// Acquires a slot for a connection from `address`, which starts as idle. If all slots are
+    /// taken, evicts an idle connection and waits until it has closed, so that the limit is never
+    /// exceeded.
     pub async fn acquire(self: &Arc<Self>, address: IpAddr) -> ConnectionSlot {
         loop {
-            // Registered before the look, so that a seat freed in between is not missed.
+            // Register before checking, so that a slot freed in between is not missed.
             let mut freed = std::pin::pin!(self.slot_freed.notified());
             freed.as_mut().enable();
             if let Some(slot) = self.try_acquire(address.into()) {
                 return slot;
             }
-            // One that does not go in time, because it is stuck, must not keep its seat from all others.
+            // If the evicted connection is stuck, evict another, so that it cannot block all new
+            // connections.
             if timeout(EVICTION_TIMEOUT, freed).await.is_err() {
                 self.slots.lock().evict_one(address.into());
             }
@@ -118,15 +120,15 @@ impl ConnectionLimiter {
         Some(ConnectionSlot { limiter: self.clone(), id, eviction })
     }
 
-    /// Connections in the room.
+    /// Returns the number of occupied slots.
     pub fn count(&self) -> usize {
         self.slots.lock().by_age.len()
     }
 }
 
 impl OccupiedSlots {
-    /// Tells the oldest idle connection of the address with the most idle ones to go. `newest` wants the seat
-    /// and counts as one more.
+    /// Evicts the oldest idle connection of the source with the most idle connections. The waiting
+    /// connection from `newest` counts toward its source.
     fn evict_one(&mut self, newest: SourceAddress) {
         let mut idle: HashMap<SourceAddress, (usize, u64)> = HashMap::new();
         let all =
@@ -147,8 +149,8 @@ impl OccupiedSlots {
 }
 
 impl ConnectionSlot {
-    /// Whether the connection keeps its seat when others want one: `false` while the peer has to speak,
-    /// `true` while it waits for this process.
+    /// Sets whether the connection is protected from eviction. Pass `true` while it waits for this
+    /// process, and `false` while this process waits for the peer.
     pub fn set_protected(&self, is_protected: bool) {
         if let Some(connection) = self.limiter.slots.lock().by_age.get_mut(&self.id) {
             connection.idle = !is_protected;
@@ -158,13 +160,14 @@ impl ConnectionSlot {
         }
     }
 
-    /// Ready when the connection must go, because others want its seat. One task at a time may poll.
+    /// Returns `Ready` once the connection has been evicted and must close. Only one task may poll
+    /// at a time.
     pub fn poll_evicted(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.eviction.waker.register(cx.waker());
         if self.eviction.is_set.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Completes when the connection must go.
+    /// Waits until the connection is evicted and must close.
     pub async fn wait_for_eviction(&self) {
         poll_fn(|cx| self.poll_evicted(cx)).await;
     }

@@ -1,12 +1,13 @@
-//! The limit of open files, which counts sockets too.
+//! Raises the process's limit on open files, which also applies to sockets.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit to the hard one, at most to `enough`, and returns it. Programs start with a low one
-/// for the sake of `select`, which nothing here uses.
+/// Raises the soft limit on open files to `enough`, or to the hard limit if that is lower, and
+/// returns the resulting limit. The default is low only for the sake of `select`, which Regent does
+/// not use.
 ///
-/// Child processes inherit it, and some close every number up to the limit before they begin. So a program
-/// that starts others asks for no more than it needs: in containers the hard limit may be a billion.
+/// A program that starts child processes should request no more than it needs. Some children close
+/// every descriptor up to the limit, and in containers the hard limit may be a billion.
 pub fn raise_limit(enough: u64) -> usize {
     let limit = getrlimit(Resource::Nofile);
     let desired = limit.maximum.map_or(enough, |hard| hard.min(enough));

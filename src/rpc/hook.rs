@@ -1,6 +1,8 @@
-//! One run of a hook: its facts go in as variables and as JSON, and its last line comes out.
+//! Runs a user's hook program. The hook receives its input as environment variables and as JSON on
+//! stdin, and its last line of output is the result.
 //!
-//! No process of a hook may outlive its timeout: a late one could switch off a host that is primary again.
+//! The hook's whole process group is killed at the timeout, because a late fence hook could power
+//! off a host that has become primary again.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -12,31 +14,31 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-/// So much of the end of each output is kept.
+/// Number of bytes kept from the end of the hook's stdout and of its stderr.
 const OUTPUT_TAIL_BYTES: usize = 4_096;
 
-/// Ends all processes of a hook when it is dropped.
+/// Kills the hook's process group when dropped.
 struct ProcessGroupGuard(Option<Pid>);
 
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It fails if none is left.
+            // This fails harmlessly if all processes have already exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
-/// Whether `program` is the whole path of a file that can be run.
+/// True if `program` is the absolute path of an executable file.
 pub fn can_run(program: &Path) -> bool {
     let runs = |it: std::fs::Metadata| it.is_file() && it.permissions().mode() & 0o111 != 0;
     program.is_absolute() && program.metadata().is_ok_and(runs)
 }
 
-/// Runs `words` without a shell. Returns the last line of its output.
+/// Runs `command_line` without a shell, and returns the last line of its stdout.
 ///
 /// # Errors
-/// Why it did not end with 0 in time, for people.
+/// A message for the operator if the program did not exit with status 0 in time.
 pub async fn run(
     command_line: &[String],
     facts: &Value,
@@ -60,7 +62,7 @@ pub async fn run(
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let ended = async {
         if let Some(mut stdin) = stdin {
-            // A hook need not read it.
+            // Ignore write errors, because a hook does not have to read its stdin.
             let _ = stdin.write_all(format!("{facts}\n").as_bytes()).await;
         }
         let status = child.wait().await;

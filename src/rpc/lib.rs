@@ -1,23 +1,23 @@
-//! regent-rpc: the wire. Generated messages and their conversion, mutual TLS, certificates, and
-//! the client that other programs use.
+//! Regent's network layer: generated protobuf messages and their conversions, mutual TLS, and the
+//! client library. Authorization and the effects of requests are decided in the core crate.
 //!
-//! # Map
+//! # Modules
 //!
-//! - [`pb`]: generated from `proto/`; [`convert`]: between its types and the core's, checked.
-//! - [`tls`]: the identity of peers, and hot reload; [`pki`]: a small CA for operators without one.
-//! - [`files`]: how many this process may open.
-//! - [`room`]: connections without a certificate yet, bounded.
-//! - [`channel`]: dialling one node; [`calls`]: asking it, many calls over one stream ([`mux`]).
-//! - [`method`]: each RPC as a typed constant, and one attempt of it.
-//! - [`client`]: talking to the cluster: leader hints, retries, watches, sessions and leases.
-//! - [`backoff`]: pauses between attempts.
-//! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
-//! - [`text`]: files that people write; [`hook`]: programs that people write; [`suggest`]: "did you mean".
-//! - [`release`]: the version of this program; [`notify`]: its readiness, for systemd.
-//! - [`metrics`]: renamed metrics on the pages of nodes and agents.
-//! - [`clock`]: the only place that reads a clock.
-//!
-//! Nothing here decides: what a request may do, and what becomes of it, is the core's business.
+//! - [`pb`]: code generated from `proto/`. [`convert`]: validated conversions to and from the core
+//!   types.
+//! - [`tls`]: peer identities and certificate reloading. [`pki`]: a small CA for operators without
+//!   one.
+//! - [`files`]: the limit on open files.
+//! - [`connection_limiter`]: limits connections that have not authenticated yet.
+//! - [`channel`]: connects to one coordinator. [`calls`] and [`mux`]: many calls over one stream.
+//! - [`method`]: each RPC as a typed constant, and a single attempt to call it.
+//! - [`client`]: the cluster client, with leader hints, retries, watches, sessions and leases.
+//! - [`backoff`]: delays between retries.
+//! - [`codec`]: message encoding. [`limits`]: message size and count limits.
+//! - [`text`]: reads hand-written files. [`hook`]: runs user hooks. [`suggest`]: "did you mean".
+//! - [`release`]: the program's version. [`notify`]: readiness notification for systemd.
+//! - [`metrics`]: serves renamed metrics under both names.
+//! - [`clock`]: reads the system clocks.
 
 pub mod backoff;
 pub mod calls;

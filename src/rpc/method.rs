@@ -1,7 +1,8 @@
-//! The RPCs of `regent.v1` as typed constants, and one attempt of an RPC at one node.
+//! Defines the RPCs of `regent.v1` as typed constants, and makes a single attempt to call one on
+//! one coordinator.
 //!
-//! A request becomes bytes before tonic sees it. So a program has one copy of tonic's generic
-//! client, and only prost's encoder and decoder are compiled for each RPC.
+//! Requests are encoded before they reach tonic, so that tonic's generic client is compiled once
+//! and not once per RPC.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -21,13 +22,13 @@ use crate::pb::v1;
 
 include!("generated/methods.rs");
 
-/// One attempt that is under way.
+/// The future of a single attempt to call an RPC.
 pub type Attempt<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
-/// An RPC with the request `Q` and the answer `A`.
+/// An RPC with request type `Q` and response type `A`.
 #[derive(Debug)]
 pub struct Method<Q, A> {
-    /// As in `/regent.v1.ClusterService/Status`.
+    /// The gRPC path, such as `/regent.v1.ClusterService/Status`.
     pub path: &'static str,
     types: PhantomData<fn(Q) -> A>,
 }
@@ -47,12 +48,13 @@ impl<Q, A> Method<Q, A> {
 }
 
 impl<Q: Message, A: Message + Default + 'static> Method<Q, A> {
-    /// Asks one node once. The node applies its default deadline, and the caller bounds its own wait.
+    /// Calls the RPC once on one coordinator, with the coordinator's default deadline. The caller
+    /// must apply its own timeout.
     pub fn call(self, channel: Channel, request: &Q) -> Attempt<A> {
         self.call_within(channel, request, None)
     }
 
-    /// The same, and the node stops its work after `left`.
+    /// Calls the RPC once, and tells the coordinator to give up after `left`.
     pub fn call_within(self, channel: Channel, request: &Q, left: Option<Duration>) -> Attempt<A> {
         let attempt = send(channel, self.path, encode(request), left);
         Box::pin(async { decode(attempt.await?.into_inner()).map(Response::new) })
@@ -60,7 +62,7 @@ impl<Q: Message, A: Message + Default + 'static> Method<Q, A> {
 }
 
 impl<Q: Message, A: Message + Default + Clone + 'static> Method<Q, Streaming<A>> {
-    /// Opens the stream of answers at one node.
+    /// Opens a server-streaming RPC on one coordinator.
     pub fn open(self, channel: Channel, request: &Q) -> Attempt<Streaming<A>> {
         let (path, request) = (PathAndQuery::from_static(self.path), Request::new(encode(request)));
         let codec = EncodedRequestCodec(SmallCodec::<(), A>::default().decoder());
@@ -78,7 +80,7 @@ pub(crate) fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Status> {
     A::decode(answer).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Sends a unary RPC as a call of its own. Every unary RPC that shares no stream passes here.
+/// Sends an encoded unary request as an ordinary gRPC call, without multiplexing.
 pub(crate) fn send(
     channel: Channel,
     path: &'static str,
@@ -99,7 +101,7 @@ async fn ready_client(channel: Channel) -> Result<Grpc<Channel>, Status> {
     Ok(grpc)
 }
 
-/// Sends a request that is encoded already, and reads answers with `D`.
+/// A codec that sends an already encoded request, and decodes responses with `D`.
 struct EncodedRequestCodec<D>(D);
 
 impl<D: Decoder<Error = Status, Item: Send> + Clone + Send + 'static> Codec

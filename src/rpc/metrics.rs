@@ -1,32 +1,33 @@
-//! Renamed metrics: a page gets each of them a second time, under its new name.
-//!
-//! The samples of an old name never change, because dashboards and alerts read them.
+//! Supports renamed metrics by serving each one under both its old and its new name. The samples
+//! under an old name never change, because dashboards and alerts depend on them.
 
-/// The content type of Prometheus' own text format.
+/// The content type of the Prometheus text format.
 pub const TEXT_FORMAT: &str = "text/plain; version=0.0.4";
 
 const HELP: &str = "# HELP ";
 
-/// What replaces a deprecated metric.
+/// Describes the metric that replaces a deprecated one.
 #[derive(Clone, Debug)]
 pub struct MetricReplacement {
     /// The new name, without the `_total` of a counter.
     pub name: String,
-    /// How many old units make the new unit, if they differ. Not for histograms.
+    /// Number of old units per new unit, if the unit changed. Not supported for histograms.
     pub divisor: Option<f64>,
     /// A label to add, as `name="value"`.
     pub label: Option<String>,
 }
 
-/// Whether a scrape with this query string wants the deprecated metrics.
+/// True unless the scrape's query string contains `deprecated=false`.
 pub fn includes_deprecated(query: Option<&str>) -> bool {
     !query.unwrap_or_default().split('&').any(|pair| pair == "deprecated=false")
 }
 
-/// Adds the successors to an OpenMetrics page in which each family begins with its help.
+/// Adds the replacements of renamed metrics to an OpenMetrics page in which each family starts with
+/// its `# HELP` line.
 ///
-/// Without `deprecated` the result is in [`TEXT_FORMAT`], where the header of a counter has `_total`
-/// too. `promtool` reads only that format, and finds no help for a counter of OpenMetrics.
+/// If `deprecated` is false, the old names are omitted and the result is in [`TEXT_FORMAT`], in
+/// which a counter's header also has `_total`. `promtool` reads only that format, and would not
+/// find the help of an OpenMetrics counter.
 pub fn apply_renames(
     page: &str,
     deprecated: bool,
@@ -64,7 +65,8 @@ pub fn apply_renames(
 }
 
 impl MetricReplacement {
-    /// `rest` is what follows the old name in a sample: suffix, labels and value.
+    /// Rewrites one sample for the new metric. `rest` is the text after the old name: suffix,
+    /// labels and value.
     fn rewrite_sample(&self, rest: &str) -> Option<String> {
         let (series, value) = rest.rsplit_once(' ')?;
         let series = match (&self.label, series.split_once('{')) {

@@ -1,8 +1,8 @@
-//! The asking half of a stream that carries many calls.
+//! The client side of a gRPC stream that multiplexes many unary calls.
 //!
-//! Calls that wait together leave in one message, and their answers come back the same way: a
-//! stream of its own for each would cost both ends more than the work that is asked for. What
-//! became of a call is always told: answered, lost on the way, or never sent.
+//! Calls that are queued together are sent in one message, because a separate stream per call would
+//! cost more than the call itself. Every caller learns whether its call was answered, lost in
+//! transit, or never sent.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -23,39 +23,41 @@ use crate::calls::REQUEST_ID;
 use crate::pb::v1;
 use crate::pb::v1::answer::Outcome;
 
-/// Calls that wait for the stream; more than all requests a node admits at once by default.
+/// Maximum number of queued calls. It exceeds the number of concurrent requests that a coordinator
+/// admits by default.
 const MAX_WAITING: usize = 8_192;
-/// Calls in one message at most.
+/// Maximum number of calls in one message.
 pub const MAX_BATCH: usize = 512;
-/// The other end answers this much before the caller gives up, so that its reason arrives.
+/// The server's deadline is this much earlier than the caller's, so that the server's error still
+/// arrives in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
 
-/// What became of a call.
+/// The outcome of a multiplexed call.
 #[derive(Debug)]
 pub enum MuxOutcome {
-    /// The answer, or a status that the other end gave.
+    /// The server's response or error status.
     Answer(Result<Bytes, Status>),
-    /// It may or may not have arrived; why the stream ended.
+    /// The stream ended with this status, and the call may or may not have arrived.
     Lost(Status),
-    /// It was not sent; why.
+    /// The call was certainly not sent, for this reason.
     NotSent(Status),
 }
 
-/// A call on its way to the stream.
+/// A call to be sent over the multiplexed stream.
 #[derive(Debug)]
 pub struct MuxRequest {
-    /// As in [`v1::Call::method`].
+    /// The gRPC method path. See [`v1::Call::method`].
     pub method: &'static str,
     /// The encoded request.
     pub body: Bytes,
-    /// By when the answer must be there.
+    /// The time by which the response must arrive.
     pub deadline: Instant,
-    /// As in [`v1::Call::request_id`].
+    /// The id under which the server logs the call. See [`v1::Call::request_id`].
     pub request_id: String,
 }
 
 impl MuxRequest {
-    /// Without a request id.
+    /// Creates a call without a request id.
     pub fn new(method: &'static str, body: Bytes, deadline: Instant) -> Self {
         Self { method, body, deadline, request_id: String::new() }
     }
@@ -66,35 +68,38 @@ struct QueuedCall {
     outcome_sender: oneshot::Sender<MuxOutcome>,
 }
 
-/// One stream. Ends when dropped, once all that was asked is answered.
+/// A cloneable handle to one multiplexed stream. The stream ends when all handles are dropped and
+/// all calls are answered.
 #[derive(Clone)]
 pub struct Mux {
     queue: mpsc::Sender<QueuedCall>,
     shared: Arc<MuxShared>,
 }
 
-/// Bounds of a stream.
+/// Limits of a multiplexed stream.
 #[derive(Clone, Copy, Debug)]
 pub struct MuxLimits {
-    /// Requests in one message, in bytes; a message of one call may be larger.
+    /// Size at which a batch of requests is sent, in bytes. The last request may take the batch
+    /// beyond it.
     pub batch_bytes: usize,
-    /// Calls sent and not answered. At most what the other end has under way: beyond that it reads no
-    /// more, and what waits on the way there is done although its caller may have left.
+    /// Maximum number of unanswered calls. It must not exceed the server's limit, at which the
+    /// server stops reading. Calls waiting in transit would later run even if their callers had
+    /// given up.
     pub max_in_flight: usize,
 }
 
-/// What both directions of a stream know.
+/// The state that the sending and receiving halves of the stream share.
 struct MuxShared {
     calls: Mutex<OutstandingCalls>,
-    /// The request side, while it waits for answers.
+    /// Wakes the sending half when responses free capacity for more calls.
     capacity_waker: AtomicWaker,
 }
 
 struct OutstandingCalls {
-    /// The callers whose calls were sent. An error once the stream has ended: the callers in the
-    /// map were told then, so no call may be added any more.
+    /// The callers of sent calls, by call id. Becomes an error when the stream ends and those
+    /// callers are notified, so that no call can be added afterwards.
     sent: Result<HashMap<u64, oneshot::Sender<MuxOutcome>>, Status>,
-    /// Calls that were not sent and never will be: told so once it is known why.
+    /// Calls that will never be sent. Their callers are notified once the reason is known.
     unsent: Vec<QueuedCall>,
 }
 
@@ -118,7 +123,8 @@ impl MuxShared {
 }
 
 impl Mux {
-    /// A stream within `limits`; `open` sends its messages. Must be called in a tokio runtime.
+    /// Starts a multiplexed stream. `open` starts the RPC that sends the outgoing batches. Must be
+    /// called in a tokio runtime.
     pub fn start<F, O, S>(limits: MuxLimits, open: F) -> Self
     where
         F: FnOnce(OutgoingBatches) -> O + Send + 'static,
@@ -146,13 +152,13 @@ impl Mux {
         mux
     }
 
-    /// Whether nothing can be asked any more.
+    /// True if the stream accepts no more calls.
     pub fn is_closed(&self) -> bool {
         self.queue.is_closed() || self.shared.lock().sent.is_err()
     }
 
-    /// Sends `ask`; the future waits for what became of it, for as long as the stream lasts.
-    /// Dropped earlier, the call may still take effect.
+    /// Queues a call, and returns a future for its outcome that waits as long as the stream lasts.
+    /// If the future is dropped, the call may still take effect.
     pub fn call(&self, request: MuxRequest) -> impl Future<Output = MuxOutcome> + Send + use<> {
         let (outcome_sender, outcome_receiver) = oneshot::channel();
         let queued = self.queue.try_send(QueuedCall { request, outcome_sender });
@@ -176,7 +182,7 @@ fn stream_ended_status() -> Status {
     Status::unavailable("the shared RPC stream has ended")
 }
 
-/// Hands each answer to its caller; returns why the stream ended.
+/// Delivers each response to its caller, and returns the reason why the stream ended.
 async fn deliver(
     mut answers: impl Stream<Item = Result<v1::AnswerBatch, Status>> + Unpin,
     shared: &MuxShared,
@@ -189,7 +195,7 @@ async fn deliver(
                     let outcome_sender =
                         calls.sent.as_mut().ok().and_then(|sent| sent.remove(&answer.id));
                     if let Some(outcome_sender) = outcome_sender {
-                        // A caller that gave up does not care.
+                        // Sending fails only if the caller has given up.
                         let _ = outcome_sender.send(MuxOutcome::Answer(answer_to_result(answer)));
                     }
                 }
@@ -207,7 +213,7 @@ fn answer_to_result(answer: v1::Answer) -> Result<Bytes, Status> {
         Some(Outcome::Response(response)) => Ok(response),
         Some(Outcome::Failure(failed)) => {
             let code = match Code::from_i32(failed.code) {
-                // A failure that says "ok" is none of ours.
+                // A correct server never sends a failure with the code `Ok`.
                 Code::Ok => Code::Internal,
                 code => code,
             };
@@ -223,7 +229,8 @@ fn answer_to_result(answer: v1::Answer) -> Result<Bytes, Status> {
     }
 }
 
-/// The request side of a stream: each time the connection can take a message, all that waits.
+/// The sending half of a multiplexed stream. Whenever the connection can take a message, it yields
+/// the queued calls as one batch.
 pub struct OutgoingBatches {
     waiting: Option<mpsc::Receiver<QueuedCall>>,
     shared: Arc<MuxShared>,
@@ -235,7 +242,7 @@ impl OutgoingBatches {
     fn add_to_batch(&mut self, item: QueuedCall, batch: &mut v1::CallBatch) -> usize {
         let QueuedCall { request, outcome_sender } = item;
         let left = request.deadline.saturating_duration_since(Instant::now());
-        // The caller has gone, or nothing could be answered in time.
+        // Skip the call if its caller has given up or its deadline has passed.
         if outcome_sender.is_closed() || left.is_zero() {
             let _ = outcome_sender.send(MuxOutcome::NotSent(Status::deadline_exceeded(
                 "the call waited too long in the queue",
@@ -271,7 +278,8 @@ impl Stream for OutgoingBatches {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut batch = v1::CallBatch::default();
         let mut bytes = 0;
-        // Before it is looked at, so that answers that come meanwhile wake this task.
+        // Register the waker before checking the capacity, so that a response that arrives in
+        // between wakes this task.
         self.shared.capacity_waker.register(cx.waker());
         let under_way = self.shared.lock().sent.as_ref().map_or(0, HashMap::len);
         let most = MAX_BATCH.min(self.limits.max_in_flight.saturating_sub(under_way));
@@ -292,9 +300,9 @@ impl Stream for OutgoingBatches {
 }
 
 impl Drop for OutgoingBatches {
-    /// The calls that still wait were never sent. Their callers are told so, and may ask another
-    /// node. A connection that cannot be made drops this value before it reports the reason. The
-    /// calls then stay in `left` until their callers can be told that reason.
+    /// Reports the queued calls as not sent, so that their callers can try another coordinator. A
+    /// failed connection attempt drops this value before it reports its error, so the calls are
+    /// kept until that error is known.
     fn drop(&mut self) {
         let Some(waiting) = &mut self.waiting else { return };
         waiting.close();

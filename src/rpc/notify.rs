@@ -1,14 +1,16 @@
-//! Tells systemd that a node or an agent has started. Outside a unit of `Type=notify` it does nothing.
+//! Notifies systemd that a coordinator or agent has started. This has no effect outside a
+//! `Type=notify` unit.
 
 use sd_notify::NotifyState;
 
-/// The variable with systemd's socket. Hooks must not inherit it, because only the main process reports.
+/// The environment variable that contains systemd's notification socket. Hooks must not inherit it,
+/// because only the main process reports readiness.
 pub(crate) const NOTIFY_SOCKET_ENV: &str = "NOTIFY_SOCKET";
 
 /// Reports that the process has opened its data and its ports.
 ///
-/// It must not wait for other hosts: the first node of a cluster starts alone, and an agent guards its
-/// PostgreSQL while no node answers.
+/// Readiness must not depend on other hosts, because the first coordinator of a cluster starts
+/// alone, and an agent supervises PostgreSQL even when no coordinator is reachable.
 pub fn ready() {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
         tracing::warn!(

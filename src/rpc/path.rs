@@ -1,15 +1,15 @@
-//! Paths that people write into configuration files.
+//! Normalizes the paths in configuration files.
 
 use std::path::{Component, Path, PathBuf};
 
-/// The absolute path that `written` means in a file of the directory `base`. It has no `.`, no `..` and no
-/// slash at its end, so its last component is the name that a rename changes.
+/// Resolves `written` against the directory `base` to an absolute path. The result has no `.`, `..`
+/// or trailing slash, so its last component is the name that a rename would change.
 pub fn normalize(base: &Path, written: &Path) -> PathBuf {
     let whole = base.join(written);
     let mut normal = PathBuf::new();
     for part in std::path::absolute(&whole).unwrap_or(whole).components() {
         if part == Component::ParentDir {
-            // The parent of a link's target is not the directory of the link.
+            // Resolve symbolic links first, because `..` refers to the parent of the link's target.
             normal = normal.canonicalize().unwrap_or(normal);
             normal.pop();
         } else {

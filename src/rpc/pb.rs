@@ -1,20 +1,21 @@
-//! The generated messages, clients and servers of `proto/`. After a change there, `make fix` writes
-//! `generated/` again.
+//! The messages, clients and servers generated from `proto/`. Run `make fix` to regenerate them
+//! after a change there.
 //!
-//! They end in [`crate::convert`]: nothing outside this crate and the handlers that call it should
-//! reason about a prost type, because a prost type holds whatever a stranger sent.
+//! These types contain unvalidated input, so only this crate and the RPC handlers should use them.
+//! Other code gets core types from [`crate::convert`].
 
-/// `regent.v1`: what people, agents and services call.
+/// `regent.v1`: the API for operators, agents and applications.
 #[allow(missing_docs, rustdoc::all, clippy::all, clippy::pedantic)]
 pub mod v1 {
     include!("generated/regent.v1.rs");
 }
 
-/// `regent.raft.v1`: what nodes say to each other.
+/// `regent.raft.v1`: the internal API between coordinators.
 pub mod raft {
     pub use v1::*;
 
-    // Nested as the packages are: that is how the generated code finds those of `regent.v1`.
+    // The nesting mirrors the protobuf packages, so that the generated code can find the types of
+    // `regent.v1`.
     #[allow(missing_docs, rustdoc::all, clippy::all, clippy::pedantic)]
     mod v1 {
         include!("generated/regent.raft.v1.rs");

@@ -1,4 +1,5 @@
-//! One HTTP POST to a server outside the cluster. A URL can be a secret, so no error has one.
+//! Sends a single HTTP POST to a server outside the cluster. Error messages never include the URL,
+//! because it may be a secret.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -10,44 +11,41 @@ use tokio_rustls::rustls::crypto::ring;
 use ureq::ProxyProtocol;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-/// Enough of an answer for the server's reason.
+/// Number of bytes read from a response body, which is enough for the server's error message.
 const MAX_RESPONSE_BODY_BYTES: u64 = 4_096;
 const NO_HTTP_PROXY: &str = "the proxy environment variable for this URL does not specify an HTTP \
                              proxy; SOCKS is not supported";
 
-/// A request.
+/// An HTTP POST request.
 pub struct HttpPost {
-    /// See [`parse_url`].
+    /// The target, as validated by [`parse_url`].
     pub url: Uri,
-    /// Names and values.
     pub headers: Vec<(&'static str, String)>,
-    /// The body.
     pub body: String,
 }
 
-/// An answer with any status.
+/// An HTTP response, with any status code.
 pub struct HttpPostResponse {
-    /// The status code.
     pub status: u16,
-    /// The header `Retry-After`, if it is a number of seconds.
+    /// The `Retry-After` header, if it is a number of seconds.
     pub retry_after: Option<Duration>,
-    /// The beginning of the body.
+    /// The first 4 KiB of the body.
     pub body: String,
 }
 
-/// `None` unless the text is an HTTP or HTTPS URL with a host.
+/// Parses an HTTP or HTTPS URL with a host. Returns `None` for anything else.
 pub fn parse_url(text: &str) -> Option<Uri> {
     let url: Uri = text.parse().ok()?;
-    // The parser takes an invalid port for none.
+    // The parser treats an invalid port as no port.
     let has_valid_port = url.port().is_some() || url.authority()?.as_str().ends_with(url.host()?);
     (matches!(url.scheme_str()?, "http" | "https") && !url.host()?.is_empty() && has_valid_port)
         .then_some(url)
 }
 
-/// The authorities in `ca_file`, or else the system's.
+/// Loads the trusted CA certificates from `ca_file`, or else from the system's trust store.
 ///
 /// # Errors
-/// A sentence, if there is none.
+/// A message for the operator if no certificate is found.
 pub fn load_ca_certificates(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
     let found = match ca_file {
         Some(_) => rustls_native_certs::load_certs_from_paths(ca_file, None),
@@ -63,7 +61,7 @@ pub fn load_ca_certificates(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, Stri
     }
 }
 
-/// The TLS library prints only the names of these errors.
+/// Replaces common TLS errors, which rustls reports only by name, with an explanation.
 fn explain_tls_error(error: &str) -> &str {
     let known = [
         ("UnknownIssuer", "its certificate is signed by an unknown CA; add that CA to ca_file"),
@@ -77,10 +75,11 @@ fn explain_tls_error(error: &str) -> &str {
 }
 
 impl HttpPost {
-    /// Blocks for at most `timeout`. Follows no redirect, which would turn the request into a GET.
+    /// Sends the request, and blocks for at most `timeout`. Redirects are not followed, because
+    /// they would turn the request into a GET.
     ///
     /// # Errors
-    /// A sentence, if the server gives no answer.
+    /// A message for the operator if no response is received.
     pub fn send(
         &self,
         ca_file: Option<&Path>,
@@ -97,7 +96,7 @@ impl HttpPost {
             .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
         let proxy = crate::proxy::for_url(&self.url, |name| std::env::var(name).ok());
-        // The value may have a password, so the error leaves it out.
+        // The error omits the variable's value, because it may contain a password.
         let usable =
             |it: &ureq::Proxy| matches!(it.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
         let proxy = proxy
@@ -128,7 +127,7 @@ impl HttpPost {
         let seconds =
             answer.headers().get("retry-after").and_then(|it| it.to_str().ok()?.parse().ok());
         let mut body = Vec::new();
-        // The status decides, also if the body breaks off.
+        // Ignore a truncated body, because only the status code determines success.
         let _ = answer.body_mut().as_reader().take(MAX_RESPONSE_BODY_BYTES).read_to_end(&mut body);
         Ok(HttpPostResponse {
             status: answer.status().as_u16(),

@@ -1,11 +1,12 @@
-//! The choice of a proxy for one URL. The variables mean what they mean to curl.
+//! Selects the proxy for a URL from environment variables, with the same rules as curl.
 
 use std::net::IpAddr;
 
 use http::Uri;
 use ipnet::IpNet;
 
-/// The value of the variable that names the proxy for `url`; `None`: the request goes directly.
+/// Returns the proxy for `url`, or `None` for a direct connection. `variable` looks up an
+/// environment variable.
 pub(crate) fn for_url(url: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let first =
         |names: &[&str]| names.iter().find_map(|name| variable(name).filter(|it| !it.is_empty()));

@@ -1,4 +1,5 @@
-//! The version of the running program, as `--version`, `status` and the metrics show it.
+//! Provides the version of the running program, which `--version`, `status` and the metrics
+//! display.
 
 use std::sync::OnceLock;
 
@@ -6,12 +7,13 @@ const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 static VERSION: OnceLock<String> = OnceLock::new();
 
-/// Names the commit of this program. Only the binary knows it, and calls this first. Later calls do nothing.
+/// Records the Git commit of this build. Only the binary knows it, and calls this at startup. Later
+/// calls have no effect.
 pub fn set_commit(commit: &str) {
     VERSION.get_or_init(|| format!("{RELEASE}+{commit}"));
 }
 
-/// Release and commit as one word of semantic versioning, such as `0.2.0+4353d3d`.
+/// Returns the release and commit as a semantic version, such as `0.2.0+4353d3d`.
 pub fn version() -> &'static str {
     VERSION.get().map_or(RELEASE, String::as_str)
 }

@@ -1,7 +1,7 @@
-//! "Did you mean": the nearest known word to one that is not known.
+//! Finds the known word that is closest to an unknown one, for "did you mean" hints.
 
-/// The candidate nearest to `word`, if it is near enough to be a slip of the finger: at most a
-/// third of the letters differ. A swap of two neighbours counts as one.
+/// Returns the known word that is closest to `word`, if the difference looks like a typo: at most a
+/// third of the letters. Swapping two adjacent letters counts as one difference.
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     known

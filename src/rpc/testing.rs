@@ -1,4 +1,5 @@
-//! What the tests of this crate share: a directory that goes away, certificates, waiting.
+//! Shared helpers for this crate's tests: a temporary directory, test certificates, and waiting for
+//! a condition.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};

@@ -1,26 +1,27 @@
-//! Text files that people write: configurations, declarations, passwords.
+//! Reads hand-written text files, such as configurations, declarations and passwords.
 //!
-//! Editors on Windows save UTF-16, or UTF-8 with a mark in front. The mark is dropped; any other
-//! encoding is an error that says how to save the file.
+//! Windows editors may save UTF-16, or UTF-8 with a byte order mark. The mark is removed, and any
+//! encoding other than UTF-8 causes an error that explains how to save the file.
 
 use std::io::{Error, ErrorKind, Read, Result};
 use std::path::Path;
 
-/// The parser of TOML needs twenty times as much memory.
+/// Maximum file size in MiB. The TOML parser needs twenty times as much memory.
 const MAX_MIB: u64 = 4;
 
-/// The text of a file.
+/// Reads a file as UTF-8 text.
 ///
 /// # Errors
-/// The file cannot be read, is too large, or is not UTF-8: the error then names the line, or the encoding.
+/// Fails if the file is unreadable, too large or not UTF-8. An encoding error identifies the line
+/// or the encoding.
 pub fn read(path: &Path) -> Result<String> {
     decode(read_bytes(std::fs::File::open(path)?)?)
 }
 
-/// All bytes of a file or a pipe.
+/// Reads all bytes from a file or pipe, and stops at the size limit.
 ///
 /// # Errors
-/// It cannot be read, or is too large. No more than the limit is read.
+/// Fails if the input is unreadable or too large.
 pub fn read_bytes(from: impl Read) -> Result<Vec<u8>> {
     let (mut bytes, most) = (Vec::new(), MAX_MIB << 20);
     match from.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
@@ -31,12 +32,12 @@ pub fn read_bytes(from: impl Read) -> Result<Vec<u8>> {
     }
 }
 
-/// What was read from a file or from stdin, as text.
+/// Decodes bytes from a file or stdin as UTF-8 text, without any byte order mark.
 ///
 /// # Errors
-/// As [`read`].
+/// The same encoding errors as for [`read`].
 pub fn decode(bytes: Vec<u8>) -> Result<String> {
-    // Half of the bytes of UTF-16 are zero in most languages. No text that people write has one.
+    // A zero byte indicates UTF-16, in which half of the bytes of most text are zero.
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) || bytes.contains(&0) {
         return Err(invalid_data("it is saved as UTF-16; save it as UTF-8".to_owned()));
     }

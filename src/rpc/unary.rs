@@ -1,7 +1,8 @@
-//! The one path of all unary RPCs through a generated server.
+//! The shared code path of all unary RPCs in the generated servers.
 //!
-//! tonic's server is generic over both messages, so each RPC would compile a copy of it. Here tonic sees only
-//! bytes. `tests/generate/servers.rs` makes the generated servers call [`serve`].
+//! tonic's server is generic over the request and response types, so it would be compiled once per
+//! RPC. Here it sees only bytes. `tests/generate/servers.rs` makes the generated servers call
+//! [`serve`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ type UnaryResponseFuture<'a, A> = BoxFuture<'a, Result<Response<A>, Status>>;
 type HttpResponseFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
 type BytesHandlerFn = Box<dyn FnOnce(Request<Bytes>) -> UnaryResponseFuture<'static, Bytes> + Send>;
 
-/// An RPC over bytes. It is called once.
+/// A single-use RPC handler that takes and returns encoded bytes.
 struct BytesHandler(Option<BytesHandlerFn>);
 
 impl UnaryService<Bytes> for BytesHandler {
@@ -33,7 +34,8 @@ impl UnaryService<Bytes> for BytesHandler {
     }
 }
 
-/// The codec of one RPC. As plain functions, its two halves are compiled in this crate and not in the node.
+/// The decoder and encoder of one RPC. They are plain function pointers, so that they are compiled
+/// in this crate and not in the coordinator's.
 pub(crate) struct Messages<Q, A> {
     pub read: fn(Request<Bytes>) -> Result<Request<Q>, Status>,
     pub write: fn(Response<A>) -> Response<Bytes>,
@@ -48,7 +50,7 @@ pub(crate) fn write<A: Message>(response: Response<A>) -> Response<Bytes> {
     response.map(|message| encode(&message))
 }
 
-/// Answers one request with `method` of `service`.
+/// Serves one request by calling `method` on `service`.
 pub(crate) fn serve<T, Q, A, B>(
     grpc: Grpc<RawCodec>,
     request: http::Request<B>,

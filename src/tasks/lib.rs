@@ -1,22 +1,23 @@
-//! Starts tasks with one copy of tokio's task code.
+//! Spawns tokio tasks through type-erased futures, so that tokio's task code is compiled only once.
 //!
-//! tokio compiles about 80 functions for each type of task, and `tokio::spawn` makes four such types of each
-//! future. The functions here erase the type first, at the price of one more allocation.
+//! tokio instantiates about 80 functions for each task type, and `tokio::spawn` creates four such
+//! types for each future. The functions here box the future first, at the cost of one more
+//! allocation.
 
 use std::any::Any;
 use std::pin::Pin;
 
 use tokio::task::{JoinError, JoinHandle};
 
-/// A future whose type is erased.
+/// A boxed, type-erased future.
 pub type ErasedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// For a `JoinSet`, and for other code that is generic over its future.
+/// Boxes a future, so that a `JoinSet` or other generic code is not compiled again for its type.
 pub fn erased<T>(work: impl Future<Output = T> + Send + 'static) -> ErasedTask<T> {
     Box::pin(work)
 }
 
-/// As `tokio::spawn`.
+/// Like `tokio::spawn`, but boxes the future first to reduce the amount of generated code.
 pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     spawn_erased(Box::pin(work))
 }
@@ -25,7 +26,8 @@ fn spawn_erased(task: ErasedTask) -> JoinHandle<()> {
     tokio::spawn(task)
 }
 
-/// As `tokio::task::spawn_blocking`: the work begins at once, and goes on if the future is dropped.
+/// Like `tokio::task::spawn_blocking`, but type-erased. The work starts immediately, and continues
+/// if the returned future is dropped.
 pub fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
     work: F,
 ) -> impl Future<Output = Result<T, JoinError>> + Send + use<T, F> {

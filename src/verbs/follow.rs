@@ -1,5 +1,6 @@
-//! Watching without gaps: a stream that breaks is opened again at another node where it ended; one
-//! that cannot go on (compacted, or a new incarnation) says so and begins with a snapshot.
+//! Follows a watch stream without gaps. A broken stream is resumed on another coordinator at the
+//! revision where it ended. If it cannot be resumed, because the history was compacted or the
+//! cluster has a new incarnation, the caller is notified and receives a new snapshot.
 
 use std::future::Future;
 use std::ops::ControlFlow;
@@ -12,36 +13,36 @@ use tonic::{Code, Response, Status, Streaming};
 use crate::connect::ClusterClient;
 use crate::error::{CliError, CliErrorKind, CliResult};
 
-/// Pause before a broken stream is opened again: short, since another node can go on at once, and
-/// not zero, since a stream that ends immediately must not spin.
+/// Delay before a broken stream is reopened. It is short because another coordinator can continue
+/// at once, but not zero, so that a stream that ends immediately causes no busy loop.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// What a stream's message means for the place where it could be taken up again.
+/// How a message of a watch stream affects the position from which the stream can be resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResumeMark {
-    /// A row, at this revision.
+    /// The message carries a row that changed at this revision.
     Change(u64),
     /// The snapshot is complete.
     SnapshotEnd(v1::Stamp),
-    /// Nothing changed up to here.
+    /// There are no further changes up to this revision.
     Bookmark(v1::Stamp),
-    /// Nothing is known.
+    /// The message carries no position.
     None,
 }
 
-/// What the verb is told.
+/// An event that `follow` passes to its callback.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FollowEvent<T> {
-    /// A snapshot begins: what was shown before may be out of date.
+    /// A new snapshot begins, so anything received earlier may be out of date.
     Begin {
-        /// Why the changes could not simply go on; empty at the first time.
+        /// The reason why the previous stream could not be resumed. Empty for the first snapshot.
         why: String,
     },
     /// A message, and whether it belongs to the snapshot.
     Message(T, bool),
 }
 
-/// Where a stream stands.
+/// The position from which a watch stream can be resumed.
 #[derive(Clone, Copy, Debug, Default)]
 struct ResumePosition {
     from: v1::WatchFrom,
@@ -60,7 +61,8 @@ impl ResumePosition {
 
     fn apply_mark(&mut self, mark: ResumeMark) {
         match mark {
-            // Inside the snapshot rows come in the order of names: nothing could be taken up there.
+            // Rows of a snapshot arrive in name order, not revision order, so the stream cannot be
+            // resumed in the middle of a snapshot.
             ResumeMark::Change(revision) if self.is_snapshot_complete => {
                 self.from.revision = revision
             }
@@ -70,10 +72,11 @@ impl ResumePosition {
     }
 }
 
-/// Follows a watch until `each` breaks off. Never returns by itself unless the cluster refuses.
+/// Passes the events of a watch stream to `each` until `each` returns `Break`, and reconnects
+/// whenever the stream is interrupted.
 ///
 /// # Errors
-/// A refusal, or no node answered within the timeout.
+/// Fails if the cluster refuses the watch, or if no coordinator responds within the timeout.
 pub async fn follow<T: 'static, F, Answer>(
     cluster: &ClusterClient,
     what: &str,
@@ -139,7 +142,7 @@ fn is_compacted(error: &CliError) -> bool {
     error.kind == CliErrorKind::Refused && error.code == Some(Code::OutOfRange)
 }
 
-/// Whether opening the stream again would be of no use.
+/// True if the error is permanent, so that reopening the stream would not help.
 fn is_permanent(status: &Status) -> bool {
     matches!(
         status.code(),

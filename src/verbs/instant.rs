@@ -1,4 +1,5 @@
-//! Instants as people type them. A time without a zone is refused: the hosts of a cluster seldom share one.
+//! Parses points in time that users type on the command line. A time without a time zone is
+//! refused, because the hosts of a cluster are often in different zones.
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -10,16 +11,16 @@ use crate::error::{CliError, CliResult};
 const BAD_FORMAT_MESSAGE: &str =
     "it does not start with a date and a time of the form YYYY-MM-DD HH:MM";
 
-/// Now, in milliseconds since 1970.
+/// Returns the current time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     Timestamp::now().as_millisecond().unsigned_abs()
 }
 
-/// Reads `+2h`, which counts from `base_ms`, a time with an offset, a time of PostgreSQL's log, or a date and
-/// time in `zone`.
+/// Parses a time into Unix milliseconds. Accepts a duration after `base_ms` such as `+2h`, a time
+/// with a UTC offset, a timestamp from PostgreSQL's log, or a local date and time in `zone`.
 ///
 /// # Errors
-/// It is none of these.
+/// Fails if `text` has none of these forms.
 pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
     let wrong = |why: String| {
         CliError::usage(format!("{text:?} is not a valid time")).because(why).hint(
@@ -29,7 +30,7 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
     if let Some(later) = text.strip_prefix('+') {
         return Ok(base_ms.saturating_add(duration::parse_ms(later).map_err(wrong)?));
     }
-    // An empty name is usually a variable that is not set.
+    // Ignore an empty zone name, which usually comes from an unset shell variable.
     let zone = zone.filter(|name| !name.is_empty());
     let text = &with_two_digit_hour(text);
     let at = text.parse::<Timestamp>().or_else(|_| {
@@ -37,7 +38,8 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
             return resolve_log_timestamp(local, name, zone);
         }
         let local: DateTime = text.parse().map_err(|_| BAD_FORMAT_MESSAGE.to_owned())?;
-        // The zone of `05:00[America/New_York]` wins, as an offset does.
+        // A zone in the text, as in `05:00[America/New_York]`, overrides `zone`, as a UTC offset
+        // does.
         let own = text.strip_suffix(']').and_then(|it| it.split_once('[')).map(|(_, name)| name);
         let zone = own.or(zone).ok_or("it does not specify a time zone")?;
         let zone = time_zone(zone).map_err(|invalid| invalid.problem)?;
@@ -51,14 +53,14 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
     Ok(at.map_err(wrong)?.as_millisecond().try_into().unwrap_or(0))
 }
 
-/// A warning for a `--time-zone` that does not exist. [`parse`] refuses one only where a time needs
-/// it, and scripts may rely on that.
+/// Returns a warning if `--time-zone` is not a known zone. [`parse`] rejects an unknown zone only
+/// when the time needs one, and scripts may rely on that.
 pub fn unknown_zone_warning(zone: Option<&str>) -> Option<String> {
     let problem = time_zone(zone?).err()?.problem;
     Some(format!("warning: {problem}; --time-zone takes a name such as Europe/Berlin"))
 }
 
-/// People write `2027-03-06 3:00`.
+/// Pads a one-digit hour with a zero, so that `2027-03-06 3:00` can be parsed.
 fn with_two_digit_hour(text: &str) -> String {
     match text.split_once([' ', 'T']) {
         Some((date, time)) if time.find(':') == Some(1) => format!("{date} 0{time}"),
@@ -66,14 +68,16 @@ fn with_two_digit_hour(text: &str) -> String {
     }
 }
 
-/// PostgreSQL's log puts the zone behind a space: `2027-03-06 09:41:00.123 CET`.
+/// Splits a timestamp in PostgreSQL's log format, such as `2027-03-06 09:41:00.123 CET`, into the
+/// local time and the zone abbreviation.
 fn split_zone(text: &str) -> Option<(DateTime, &str)> {
     let (local, name) = text.trim().rsplit_once(' ')?;
     Some((local.parse().ok().filter(|_| local.contains(':'))?, name))
 }
 
-/// An abbreviation such as `CST` has several meanings, so it needs `zone`. It then also tells the two passes
-/// of a repeated hour apart.
+/// Resolves a local time with a zone abbreviation or offset (`name`) from PostgreSQL's log. An
+/// abbreviation such as `CST` is ambiguous, so it requires `zone`. The abbreviation then also
+/// selects between the two occurrences of an hour that repeats when the clocks go back.
 fn resolve_log_timestamp(
     local: DateTime,
     name: &str,

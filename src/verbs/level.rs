@@ -1,4 +1,5 @@
-//! The feature level of the cluster, for verbs that older nodes do not know.
+//! Checks the cluster's feature level before a command uses a feature that older coordinators do
+//! not support.
 
 use regent_core::state::version::DRILLS_LEVEL;
 use regent_rpc::method;
@@ -8,15 +9,16 @@ use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 
-/// The feature level of the cluster.
+/// Reads the cluster's current feature level from a coordinator.
 pub async fn feature_level(cluster: &ClusterClient) -> CliResult<u32> {
     let answer =
         cluster.call("read the cluster's feature level", method::STATUS, &v1::StatusRequest {});
     Ok(answer.await?.feature_level)
 }
 
-/// Refuses `what` below a feature level: an older node would overlook the field, and do something else. A new
-/// cluster raises its level in its first seconds, so that is waited for.
+/// Fails unless the cluster has reached the feature level `need`, because an older coordinator
+/// would ignore the new field and do something else. Retries for about 3 s, since a new cluster
+/// raises its level shortly after it starts.
 pub async fn require_level(cluster: &ClusterClient, what: &str, need: u32) -> CliResult {
     const TRIES: u32 = 30;
     let mut level = 0;
@@ -32,7 +34,8 @@ pub async fn require_level(cluster: &ClusterClient, what: &str, need: u32) -> Cl
         .hint("upgrade all coordinators first; the feature level is then raised"))
 }
 
-/// The cluster, for a verb of windows or drills.
+/// Connects to the cluster, and checks that its feature level supports maintenance windows and
+/// drills.
 pub async fn connect_for_drills(context: &CommandContext, what: &str) -> CliResult<ClusterClient> {
     let cluster = ClusterClient::open(&context.globals)?;
     require_level(&cluster, what, DRILLS_LEVEL).await?;

@@ -1,6 +1,7 @@
-//! regent-verbs: the verbs that only ask the cluster. `regent-cli` re-exports them.
+//! The CLI subcommands that only send requests to the coordinators. `regent-cli` re-exports them.
 //!
-//! This crate never uses node, agent or engine, so that a change of those does not compile it again.
+//! This crate does not depend on the coordinator, agent or engine crates, so that changes to those
+//! do not recompile it.
 
 pub mod command;
 pub mod declare;

@@ -1,57 +1,59 @@
-//! The configuration that Envoy is started with: its name and place, the nodes, and the addresses
-//! where it listens. Listeners, clusters and endpoints come from the nodes.
+//! Generates Envoy's bootstrap configuration: its name and locality, the coordinator addresses, and
+//! its listen addresses. Envoy then gets its listeners, clusters and endpoints from the
+//! coordinators.
 
 use std::path::Path;
 
 use regent_core::route::distance::RoundTrip;
 use serde_json::{Value, json};
 
-/// Name of the cluster of nodes.
+/// Name of the static Envoy cluster that contains the coordinators.
 const COORDINATORS_CLUSTER: &str = "regent-nodes";
 
-/// Where Envoy listens for a service.
+/// The addresses on which Envoy listens for one service.
 #[derive(Clone, Debug)]
 pub struct ListenAddresses<'a> {
-    /// The service.
+    /// Name of the service.
     pub service: &'a str,
-    /// For writes, as `host:port`.
+    /// Listen address for writes, as `host:port`.
     pub write: &'a str,
-    /// For reads.
+    /// Listen address for reads, as `host:port`.
     pub read: &'a str,
 }
 
-/// The Envoy that the bootstrap is for.
+/// Name and location of the xDS client that a bootstrap is generated for.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientIdentity<'a> {
-    /// What it calls itself.
+    /// The id that the client reports to the coordinators.
     pub id: &'a str,
-    /// Where it is: the nearest endpoints come first.
+    /// Region of the client, used to prefer nearby endpoints.
     pub region: &'a str,
-    /// See `region`.
+    /// Zone of the client, used to prefer nearby endpoints.
     pub zone: &'a str,
-    /// From there to the farthest agent and back: Envoy's health checks allow for it.
+    /// Round-trip time to the farthest agent, which Envoy's health check timeout must allow for.
     pub round_trip: RoundTrip,
 }
 
-/// How Envoy reaches the nodes: with a certificate that may read services (of role `router`).
+/// Addresses and TLS files with which Envoy connects to the coordinators. The certificate must be
+/// allowed to read services (role `router`).
 #[derive(Clone, Debug)]
 pub struct CoordinatorAccess<'a> {
-    /// Each as `host:port`.
+    /// Address of each coordinator, as `host:port`.
     pub endpoints: &'a [String],
-    /// The trust domain of the nodes' certificates.
+    /// SPIFFE trust domain of the coordinators' certificates.
     pub trust_domain: &'a str,
     /// Envoy's own certificate.
     pub cert: &'a Path,
-    /// The key of that certificate.
+    /// Private key of Envoy's certificate.
     pub key: &'a Path,
     /// The certificate authority that Envoy trusts.
     pub ca: &'a Path,
 }
 
-/// The bootstrap of an Envoy.
+/// Returns Envoy's bootstrap configuration as JSON.
 ///
 /// # Errors
-/// The endpoint that is no `host:port`.
+/// Fails if a coordinator endpoint is not a valid `host:port`.
 pub fn envoy(
     nodes: &CoordinatorAccess<'_>,
     who: &ClientIdentity<'_>,
@@ -63,7 +65,8 @@ pub fn envoy(
         (listens.service, json!({ "write": listens.write, "read": listens.read }));
     let from_nodes = json!({ "resource_api_version": "V3", "ads": {} });
     let mut regent = json!({ "services": { service: sides } });
-    // Nodes of earlier releases know no distance, and refuse what they do not know.
+    // Include `round_trip_ms` only when needed, because coordinators of earlier releases reject it
+    // as an unknown field.
     if who.round_trip > RoundTrip::NEAR {
         regent["round_trip_ms"] = who.round_trip.0.into();
     }
@@ -95,8 +98,8 @@ pub fn envoy(
                 "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
                     "@type": "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions",
                     "explicit_http_config": { "http2_protocol_options": {
-                        // A node whose host is gone says nothing. With these probes Envoy soon asks
-                        // another node.
+                        // A coordinator whose host has failed does not close the connection.
+                        // Keepalive probes make Envoy switch to another coordinator quickly.
                         "connection_keepalive": { "interval": "2s", "timeout": "2s" },
                     } },
                 },
@@ -123,8 +126,7 @@ fn tls(nodes: &CoordinatorAccess<'_>) -> Value {
         "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
         "common_tls_context": {
             "alpn_protocols": ["h2"],
-            // As a client, Envoy speaks TLS up to 1.2 unless told otherwise. Nodes accept nothing
-            // below 1.3.
+            // As a client, Envoy defaults to at most TLS 1.2, but the coordinators require TLS 1.3.
             "tls_params": {
                 "tls_minimum_protocol_version": "TLSv1_3",
                 "tls_maximum_protocol_version": "TLSv1_3",

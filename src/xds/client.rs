@@ -1,6 +1,6 @@
-//! The client: what the `node` of a stream's first request says of it.
+//! Parses the description of an xDS client from the `node` field of a stream's first request.
 //!
-//! An Envoy says in the metadata of its bootstrap which services it serves, and where it listens:
+//! An Envoy lists its services and their listen addresses in the metadata of its bootstrap:
 //!
 //! ```yaml
 //! node:
@@ -24,18 +24,18 @@ use regent_core::route::distance::RoundTrip;
 use crate::names::{ResourceName, RouteSide};
 use crate::tuning::{MAX_NAME_BYTES, MAX_NAMES};
 
-/// Which kind of client, as far as answers differ.
+/// The type of xDS client, which determines the form of the resources that it receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientKind {
-    /// A proxy of TCP sessions: real listeners, active health checks.
+    /// An Envoy TCP proxy, which gets socket listeners and active health checks.
     Envoy,
-    /// A library within a client. Also a client that does not say what it is.
+    /// A gRPC client library. Any client that does not identify itself as Envoy is treated as one.
     #[default]
     Grpc,
 }
 
 impl ClientKind {
-    /// For a metric's label.
+    /// Returns the value to use in metric labels.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Envoy => "envoy",
@@ -44,47 +44,48 @@ impl ClientKind {
     }
 }
 
-/// A client.
+/// An xDS client, as described by its first request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct XdsClient {
-    /// As it calls itself; for people only.
+    /// The id that the client reports. It is used only for display.
     pub id: String,
-    /// What it is.
     pub kind: ClientKind,
-    /// Where it is: near endpoints come first.
+    /// Location of the client, used to prefer nearby endpoints.
     pub locality: Locality,
-    /// The resources that an Envoy gets when it asks for everything, and where it listens for each.
+    /// An Envoy's listen address for each resource name. A wildcard subscription covers exactly
+    /// these names.
     pub listen_addresses: BTreeMap<ResourceName, SocketAddr>,
-    /// From an Envoy to the farthest agent and back.
+    /// Round-trip time from an Envoy to the farthest agent.
     pub round_trip: RoundTrip,
 }
 
-/// A field of the `node` that cannot be read.
+/// Error for an invalid field in the `node` message of an xDS request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {why}")]
 pub struct InvalidClientField {
-    /// Which, from `node` on.
+    /// Path of the field, starting with `node`.
     pub path: String,
-    /// What is wrong with it.
+    /// Description of the problem.
     pub why: String,
 }
 
-/// A client's text without what a terminal would obey.
+/// Replaces control characters in client-supplied text with spaces, so that it is safe to print.
 pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|one| if one.is_control() { ' ' } else { one }).collect()
 }
 
 const METADATA_PATH: &str = "node.metadata.regent";
 const ROUND_TRIP_KEY: &str = "round_trip_ms";
-/// A greater one would let a silent host keep its sessions for many seconds.
+/// Largest accepted round-trip time. A larger value would let an unresponsive host keep its
+/// sessions for many seconds.
 const MAX_ROUND_TRIP_MS: f64 = 1_000.0;
 
 impl XdsClient {
-    /// Reads what a client says of itself.
+    /// Parses the client's description of itself.
     ///
     /// # Errors
-    /// [`Unreadable`] names the first field that is not as it must be. It is better to refuse an
-    /// Envoy at its start than to leave out a listener with a misspelt name.
+    /// Returns [`InvalidClientField`] for the first invalid field. Rejecting an Envoy at startup is
+    /// better than silently omitting a listener whose name is misspelled.
     pub fn of(node: &Node) -> Result<Self, InvalidClientField> {
         if node.id.len() > MAX_NAME_BYTES {
             return Err(invalid_field("node.id", format!("longer than {MAX_NAME_BYTES} bytes")));
@@ -111,7 +112,7 @@ impl XdsClient {
 fn round_trip(metadata: &Fields) -> Result<RoundTrip, InvalidClientField> {
     let Some(value) = metadata.get(ROUND_TRIP_KEY) else { return Ok(RoundTrip::default()) };
     match value.kind {
-        // Within these bounds only a fraction is lost.
+        // Within this range, the cast loses only the fractional part.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         Some(Is::NumberValue(ms)) if (0.0..=MAX_ROUND_TRIP_MS).contains(&ms) => {
             Ok(RoundTrip(ms as u32))
@@ -132,7 +133,7 @@ fn listens(fields: &Fields) -> Result<BTreeMap<ResourceName, SocketAddr>, Invali
         return Err(invalid_field(path, why));
     }
     let (mut listens, mut taken) = (BTreeMap::new(), BTreeMap::new());
-    // In a fixed order, so that the same one of several mistakes is reported each time.
+    // Iterate in sorted order, so that the same error is reported every time if there are several.
     for (service, sides) in services.iter().collect::<BTreeMap<_, _>>() {
         let path = format!("{path}.{service}");
         let name = ServiceName::parse(service);

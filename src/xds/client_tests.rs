@@ -1,4 +1,4 @@
-//! Tests of what a client is taken for.
+//! Tests how an xDS client is classified as Envoy or gRPC, and how its metadata is parsed.
 
 use super::*;
 use envoy_types::pb::envoy::config::core::v3::Locality as Place;

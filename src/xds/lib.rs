@@ -1,17 +1,19 @@
-//! The routes of Regent's services as xDS: Envoy and gRPC clients follow a failover by themselves.
+//! Serves the routes of Regent's services over xDS, so that Envoy and gRPC clients follow a
+//! failover automatically.
 //!
 //! ```text
 //! Routes ─► resources (pure) ─► session (a state machine per stream) ─► serve (tonic)
 //!                 ▲                   ▲
-//!              client: what it is  names: what a resource is called
+//!      client: its description    names: resource names
 //! ```
 //!
-//! Each service is two resources of every kind, `<service>.write` and `<service>.read`: listener,
-//! route configuration, cluster and endpoints share the name. An answer follows only from the
-//! routes and the client, so it has the same version on every node.
+//! Each service has two resources of every type (listener, route configuration, cluster and
+//! endpoints), named `<service>.write` and `<service>.read`. A response depends only on the routes
+//! and the client, so it has the same version on every coordinator.
 //!
-//! This crate knows no clock, no node and no log. The [`Source`] decides which services a caller
-//! may ask about. It also turns host names into addresses, because EDS takes IP addresses only.
+//! This crate has no access to a clock, the coordinator or the Raft log. The [`Source`] decides
+//! which services a caller may read. It also resolves host names, because EDS accepts only IP
+//! addresses.
 //!
 //! [`Source`]: serve::Source
 

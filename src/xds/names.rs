@@ -1,23 +1,23 @@
-//! What resources are called: `<service>.write` and `<service>.read`, whatever their kind.
+//! Names and types of xDS resources. Resources of every type are named `<service>.write` or
+//! `<service>.read`.
 
 use std::fmt;
 
 use regent_core::id::ServiceName;
 
-/// The part of a service that a client wants to reach.
+/// Selects the write route or the read route of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RouteSide {
-    /// Its one primary.
+    /// The route to the primary.
     Write,
-    /// The instances that take reads, the nearest first.
+    /// The route to the instances that serve reads, nearest first.
     Read,
 }
 
 impl RouteSide {
-    /// Both.
     pub const ALL: [Self; 2] = [Self::Write, Self::Read];
 
-    /// The last part of the name.
+    /// Returns the suffix of the resource name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Write => "write",
@@ -26,17 +26,17 @@ impl RouteSide {
     }
 }
 
-/// A side of a service: the name of a resource of each kind.
+/// Name of an xDS resource: `<service>.write` or `<service>.read`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourceName {
-    /// The service.
     pub service: ServiceName,
-    /// Its writes or its reads.
+    /// Whether the resource routes writes or reads.
     pub side: RouteSide,
 }
 
 impl ResourceName {
-    /// Reads `text`; `None`: no resource can have this name. Names of services may have dots.
+    /// Parses a resource name, or returns `None` if it is invalid. The service name may itself
+    /// contain dots.
     pub fn parse(text: &str) -> Option<Self> {
         let (service, side) = text.rsplit_once('.')?;
         let side = RouteSide::ALL.into_iter().find(|one| one.as_str() == side)?;
@@ -50,28 +50,28 @@ impl fmt::Display for ResourceName {
     }
 }
 
-/// A kind of resource.
+/// The type of an xDS resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ResourceKind {
-    /// CDS.
+    /// A cluster, served by the Cluster Discovery Service (CDS).
     Cluster,
-    /// EDS.
+    /// A cluster's endpoints, served by the Endpoint Discovery Service (EDS).
     Endpoints,
-    /// LDS.
+    /// A listener, served by the Listener Discovery Service (LDS).
     Listener,
-    /// RDS.
+    /// A route configuration, served by the Route Discovery Service (RDS).
     Route,
 }
 
 impl ResourceKind {
-    /// The order in which new resources are sent: a resource comes before those that refer to it
-    /// (make before break).
+    /// The order in which new resources are sent, so that a cluster exists before anything routes
+    /// to it ("make before break").
     pub const ADD_ORDER: [Self; 4] = [Self::Cluster, Self::Endpoints, Self::Listener, Self::Route];
-    /// The order in which removed resources are sent.
+    /// The order in which removals of resources are sent.
     pub const REMOVE_ORDER: [Self; 4] =
         [Self::Listener, Self::Route, Self::Cluster, Self::Endpoints];
 
-    /// As clients call it.
+    /// Returns the type URL that identifies this resource type in xDS messages.
     pub const fn type_url(self) -> &'static str {
         match self {
             Self::Cluster => "type.googleapis.com/envoy.config.cluster.v3.Cluster",
@@ -81,12 +81,12 @@ impl ResourceKind {
         }
     }
 
-    /// The kind that clients call `url`.
+    /// Returns the resource type with this type URL, or `None` if it is not supported.
     pub fn from_type_url(url: &str) -> Option<Self> {
         Self::ADD_ORDER.into_iter().find(|kind| kind.type_url() == url)
     }
 
-    /// For a metric's label.
+    /// Returns the value to use in metric labels.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Cluster => "cds",
@@ -96,8 +96,8 @@ impl ResourceKind {
         }
     }
 
-    /// Whether a client may ask for all resources of this kind. An answer in state-of-the-world
-    /// form must then be complete, because the client deletes what it leaves out.
+    /// True if a client may subscribe to all resources of this type. A state-of-the-world response
+    /// must then be complete, because the client deletes any resource that it omits.
     pub const fn supports_wildcard(self) -> bool {
         matches!(self, Self::Cluster | Self::Listener)
     }

@@ -1,9 +1,8 @@
-//! The gRPC service: one task per stream, which waits for requests and news and sends what the
-//! session says is due.
+//! The gRPC service for xDS. Each stream has one task, which passes requests and route updates to
+//! the session state machine and sends its responses.
 //!
-//! Nothing queues without bound. A client that does not read makes only its own task wait, and gets
-//! the newest of the changes afterwards. A wrong request ends its stream with a status that says
-//! what is wrong.
+//! All queues are bounded: a client that stops reading blocks only its own task, and later receives
+//! the latest state. An invalid request ends its stream with a status that describes the error.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -30,54 +29,56 @@ use crate::session::{
 };
 use crate::tuning::{MAX_REQUEST_BYTES, OUTBOX_CAPACITY};
 
-/// The routes of a service as they change; `None`: there is no such service.
+/// Receives the routes of a service as they change. `None` means that the service does not exist.
 pub type RoutesReceiver = watch::Receiver<Option<Arc<Routes>>>;
 
-/// What the service needs of a node.
+/// The interface through which the xDS server gets routes and authorization from the coordinator.
 pub trait XdsRouteSource: Clone + Send + Sync + 'static {
-    /// What the node needs to know of a caller.
+    /// The coordinator's information about the caller of one stream.
     type Caller: Send + Sync + 'static;
 
-    /// Identifies the caller by what its transport and its headers say.
+    /// Identifies the caller from its connection and its request headers.
     ///
     /// # Errors
-    /// The status that refuses the stream.
+    /// Returns the status with which the stream is refused.
     fn authenticate(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Self::Caller, Status>;
 
-    /// Begins to tell `caller` of `service`. The routes must have IP addresses. Dropping the
-    /// receiver ends this. Dropping the sender ends the stream, and the client opens it again at
-    /// another node.
+    /// Subscribes `caller` to the routes of `service`, which must contain IP addresses rather than
+    /// host names. Dropping the receiver ends the subscription. Dropping the sender ends the
+    /// stream, and the client reconnects to another coordinator.
     ///
     /// # Errors
-    /// The status that ends the stream, for instance because it may not know of this service.
+    /// Returns the status that ends the stream, for example if the caller may not read this
+    /// service.
     fn follow(
         &self,
         caller: &Self::Caller,
         service: &ServiceName,
     ) -> Result<RoutesReceiver, Status>;
 
-    /// The stream of `caller` needs no more word of `service`.
+    /// Called when the stream of `caller` no longer needs updates for `service`.
     fn unfollow(&self, caller: &Self::Caller, service: &ServiceName);
 
-    /// All answers to `caller` that follow from a change of `service` were handed to its
-    /// connection. The first table of a service is no change. This must not block.
+    /// Called when all responses caused by a route change of `service` have been handed to the
+    /// connection of `caller`. It is not called for the initial routes. It must not block.
     fn on_responses_sent(&self, caller: &Self::Caller, service: &ServiceName, answers: usize);
 
-    /// Something happened on a stream of `caller`. It must not block.
+    /// Reports an event on a stream of `caller`, such as an ACK or a NACK. It must not block.
     fn on_event(&self, caller: &Self::Caller, client: &XdsClient, note: StreamEvent);
 }
 
-/// The service, to be added to a server.
+/// Returns the xDS gRPC service, ready to be added to a tonic server.
 pub fn service<S: XdsRouteSource>(source: S) -> AggregatedDiscoveryServiceServer<AdsService<S>> {
     AggregatedDiscoveryServiceServer::new(AdsService { source })
         .max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
-/// Answers both forms of the protocol.
+/// The Aggregated Discovery Service (ADS), in both its state-of-the-world and its incremental
+/// variant.
 #[derive(Clone, Debug)]
 pub struct AdsService<S> {
     source: S,
@@ -126,7 +127,8 @@ where
     Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
 }
 
-/// The next word about a service; without a receiver, its source is gone.
+/// Signals that a service's routes have changed. The receiver is `None` if the source has dropped
+/// its sender.
 type RouteUpdate = (ServiceName, Option<RoutesReceiver>);
 
 struct StreamTask<S: XdsRouteSource, P: XdsVariant> {
@@ -138,11 +140,11 @@ struct StreamTask<S: XdsRouteSource, P: XdsVariant> {
     outbox: mpsc::Sender<Result<P::ResponseMessage, Status>>,
 }
 
-/// Why a task ends.
+/// The reason why a stream's task ends.
 enum XdsStreamEnd {
-    /// The client is gone, or said that it will ask no more.
+    /// The client has disconnected or closed its request stream.
     Gone,
-    /// It is told this.
+    /// The stream failed, and this status is sent to the client.
     Status(Status),
 }
 
@@ -163,7 +165,7 @@ impl<S: XdsRouteSource, P: XdsVariant> StreamTask<S, P> {
                 },
                 Some(news) = self.route_updates.next() => match news {
                     Ok(news) => self.handle_route_update(news).await,
-                    // It is followed no more.
+                    // The wait was aborted, because the stream has unsubscribed from the service.
                     Err(_) => Ok(()),
                 },
                 () = self.outbox.closed() => Err(XdsStreamEnd::Gone),
@@ -210,18 +212,19 @@ impl<S: XdsRouteSource, P: XdsVariant> StreamTask<S, P> {
         Ok(())
     }
 
-    /// Returns how many answers the news made.
+    /// Passes new routes to the session, sends the resulting responses, and returns their number.
     async fn push_routes(
         &mut self,
         news: Vec<(ServiceName, Option<Arc<Routes>>)>,
     ) -> Result<usize, XdsStreamEnd> {
         let output = self.session.update_routes(news);
         let answers = output.responses.len();
-        // Only requests change what is followed.
+        // The list of new services can be ignored, because only requests change the subscriptions.
         self.send(output).await.map(|_| answers)
     }
 
-    /// Does what the session says, and returns the services that the session must be told of.
+    /// Carries out the session's output, and returns the newly subscribed services, whose routes
+    /// the session still needs.
     async fn send(
         &mut self,
         output: SessionOutput<P::ResponseMessage>,

@@ -1,4 +1,4 @@
-//! Tests of the service over a real connection.
+//! Tests the xDS service over a real gRPC connection.
 
 use super::*;
 use crate::names::ResourceKind;

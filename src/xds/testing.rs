@@ -1,4 +1,4 @@
-//! What tests are made of: routes, endpoints and clients.
+//! Builders of routes, endpoints and clients for the xDS tests.
 
 use std::collections::HashMap;
 

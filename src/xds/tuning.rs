@@ -1,4 +1,5 @@
-//! Every constant that a router is told, and every bound of a stream, each with its reason.
+//! The settings that are sent to xDS clients and the limits of a stream, each with the reason for
+//! its value.
 
 use std::time::Duration;
 
@@ -6,48 +7,51 @@ use regent_core::route::distance::{self, RoundTrip};
 
 use crate::names::RouteSide;
 
-/// How Envoy asks the agents of a cluster whether they still serve. These must be active checks:
-/// when a primary goes, EDS alone does not cut the sessions that are open.
+/// Settings of Envoy's active health checks against the agents. Active checks are required, because
+/// an EDS update alone does not close the open sessions to an old primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthCheckSettings {
-    /// The path that the agent is asked for.
+    /// HTTP path to request from the agent.
     pub path: &'static str,
-    /// Time between two checks of a host that is healthy, or changes its state.
+    /// Interval between checks of a host that is healthy or is changing state.
     pub interval: Duration,
     /// Time between two checks of an unhealthy host.
     pub unhealthy_interval: Duration,
-    /// A check without an answer in this time has failed.
+    /// Time after which an unanswered check fails.
     pub timeout: Duration,
-    /// Number of checks without an answer that take a host out. One answer that says no is enough.
+    /// Number of unanswered checks that mark a host unhealthy. A single negative response is always
+    /// enough.
     pub unhealthy_threshold: u32,
-    /// Number of good checks that bring a host back.
+    /// Number of successful checks that mark a host healthy again.
     pub healthy_threshold: u32,
 }
 
 impl HealthCheckSettings {
-    /// The checks of the cluster of a side, by an Envoy at this distance.
+    /// Returns the settings for the write or read cluster, given Envoy's round-trip time to the
+    /// farthest agent.
     pub fn for_side(side: RouteSide, round_trip: RoundTrip) -> Self {
         let timeout = Duration::from_millis(round_trip.check_timeout_ms());
         match side {
-            // Sessions to an old primary are cut after one interval, because its agent says no at
-            // once. Silence cuts them after three checks. So a lost packet cuts nothing, nor does an
-            // agent that is back within two checks. A host that stands still for longer is fenced by
-            // then, or soon.
+            // Sessions to an old primary are closed within one interval, because its agent fails
+            // the check immediately. Timeouts close them only after three checks, which tolerates a
+            // lost packet or an agent that returns within two checks. A host that stalls for longer
+            // is fenced by then, or soon after.
             RouteSide::Write => Self {
                 path: "/primary",
                 interval: Duration::from_millis(100),
-                // A former primary that leads again is used this much later.
+                // This is the delay before Envoy uses a former primary that has become primary
+                // again.
                 unhealthy_interval: Duration::from_millis(20),
                 timeout,
                 unhealthy_threshold: 3,
                 healthy_threshold: 1,
             },
-            // A read at the wrong host does no harm, and lost packets must not cut a report that ran
-            // for an hour.
+            // Reads are checked more leniently: a read on the wrong host is harmless, and lost
+            // packets must not abort an hour-long query.
             RouteSide::Read => Self {
-                // This asks only whether the host answers. EDS says whether it should take reads,
-                // with hysteresis. In a failover no standby streams for a moment, and an answer
-                // that says no would cut every report at once.
+                // Check only that the host responds. EDS decides, with hysteresis, whether it
+                // should serve reads. During a failover all standbys briefly stop streaming, so a
+                // stricter check would abort every running query.
                 path: "/health",
                 interval: Duration::from_millis(500),
                 unhealthy_interval: Duration::from_millis(500),
@@ -59,8 +63,9 @@ impl HealthCheckSettings {
     }
 }
 
-/// Envoy's panic threshold in percent. Writes never go to an unhealthy host. For reads: if fewer
-/// than half of a tier's hosts are healthy, it is more likely that the checks fail.
+/// Returns Envoy's panic threshold, in percent. Writes never go to an unhealthy host. Reads ignore
+/// health if fewer than half of a tier's hosts are healthy, because the checks themselves are then
+/// more likely at fault.
 pub const fn panic_threshold(side: RouteSide) -> f64 {
     match side {
         RouteSide::Write => 0.0,
@@ -68,47 +73,50 @@ pub const fn panic_threshold(side: RouteSide) -> f64 {
     }
 }
 
-/// Envoy gives up connecting to an instance after this.
+/// Timeout for Envoy's connection attempts to an instance.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(distance::CONNECT_TIMEOUT_MS);
-/// Sessions, and sessions that wait for a connection, that Envoy allows for each cluster. Envoy's default is
-/// 1,024. The instance has its own limit, and says so to the client.
+/// Envoy's per-cluster limit on open sessions and on pending sessions. Envoy's default of 1,024 is
+/// lifted, because the instance enforces its own limit and reports it to the client.
 pub const MAX_SESSIONS: u32 = u32::MAX;
-/// Seconds without traffic until the kernel asks whether the other end of a session still lives. Many
-/// firewalls forget a silent session after five minutes.
+/// Idle time in seconds before the first TCP keepalive probe. Many firewalls drop a connection that
+/// has been idle for five minutes.
 pub const KEEPALIVE_IDLE_S: u32 = 60;
-/// Seconds between two such questions.
+/// Seconds between TCP keepalive probes.
 pub const KEEPALIVE_INTERVAL_S: u32 = 10;
-/// Unanswered questions that end a session.
+/// Number of unanswered TCP keepalive probes after which a session is closed.
 pub const KEEPALIVE_PROBES: u32 = 3;
-/// How long Envoy gathers the results of its checks before it acts on them: not at all. With its
-/// default of a second, every new primary would be without sessions for that second.
+/// Time for which Envoy batches health check results before it acts on them. With Envoy's default
+/// of one second, every new primary would get its first sessions a second late.
 pub const UPDATE_MERGE_WINDOW: Duration = Duration::ZERO;
-/// Envoy closes a session without traffic after this time. Pools keep their sessions over a quiet
-/// night.
+/// Time after which Envoy closes an idle session. It is long enough for connection pools to keep
+/// their sessions overnight.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-/// Sessions to a host that failed its checks are closed, because draining would never end them.
+/// Makes Envoy close the sessions to a host that fails its health checks, because draining would
+/// never end them.
 pub const CLOSE_ON_FAILED_CHECK: bool = true;
-/// A host that EDS leaves out is removed at once, not only when its checks fail. Otherwise a host
-/// whose agent is wrong would still be sent sessions.
+/// Makes Envoy remove a host as soon as EDS omits it. Otherwise the host would keep receiving
+/// sessions while its agent wrongly passes the health checks.
 pub const IGNORE_HEALTH_ON_REMOVAL: bool = true;
 
-/// The greatest weight of an endpoint, in percent of one that is up to date.
+/// Maximum load balancing weight of an endpoint, as a percentage of the weight of an instance
+/// without lag.
 pub const MAX_WEIGHT: u32 = 100;
 
-/// Resources that one stream may ask for per kind, and services in an Envoy's metadata: far above
-/// what one router serves, and their answer is below half of gRPC's usual bound of 4 MiB.
+/// Maximum number of resources per type on one stream, and of services in an Envoy's metadata. It
+/// is far above what one router needs, and keeps a response below half of gRPC's usual 4 MiB limit.
 pub const MAX_NAMES: usize = 1_000;
-/// The longest name that is remembered; a valid one is below 140 bytes.
+/// Maximum length of a name that a client sends. Valid resource names are shorter than 140 bytes.
 pub const MAX_NAME_BYTES: usize = 1_024;
-/// Most responses of one kind that wait for their ACK. If a client sends no ACK, the oldest
-/// response is forgotten.
+/// Maximum number of unacknowledged responses that are tracked per resource type. Beyond it, the
+/// oldest is forgotten.
 pub const MAX_IN_FLIGHT: usize = 64;
-/// Unknown kinds that are noted per stream; a client has a handful.
+/// Maximum number of unknown resource types that are reported per stream. A real client requests
+/// only a few.
 pub const MAX_REPORTED_UNKNOWN_TYPES: usize = 8;
-/// The length of a client's text in a note.
+/// Maximum length of client-supplied text in a reported stream event.
 pub const MAX_EVENT_TEXT_BYTES: usize = 1_024;
-/// The largest request, encoded: [`MAX_NAMES`] long names, each with the version that it has.
+/// Maximum encoded size of a request. It fits [`MAX_NAMES`] long names, each with its version.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
-/// Responses that wait for a client to read them; more make the stream's task wait, and what
-/// changes meanwhile is sent once, in its newest form.
+/// Number of responses that can be queued for a client. When the queue is full, the stream's task
+/// waits, and later sends only the latest state.
 pub const OUTBOX_CAPACITY: usize = 16;

@@ -1,7 +1,6 @@
-//! Translates the calls of FUSE into operations of a disk.
-//!
-//! No call may block here: see [`crate::device`]. The kernel has checked the access rights already.
-//! The file is long because a trait has one implementation, and this trait has long signatures.
+//! Translates FUSE calls, whose permissions the kernel has already checked, into operations on the
+//! simulated disk. No call may block here (see [`crate::device`]). The file is long because the
+//! FUSE trait has long signatures and its implementation cannot be split.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

@@ -1,4 +1,4 @@
-//! What a power cut does to a tree, and the report of what it lost.
+//! Applies a simulated power cut to the file tree, and reports which data was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

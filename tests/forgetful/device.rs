@@ -1,7 +1,6 @@
-//! The switches of a disk, and what they do to syncs and writes.
-//!
-//! The device must never sleep in a call, because one thread answers all calls of a mount. It keeps
-//! a call that has to wait in a list, and answers it later.
+//! The fault switches of the simulated disk, and their effect on syncs and writes. One thread
+//! serves all calls of a mount, so the device must never sleep in a call. A call that has to wait
+//! is queued and answered later.
 
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};

@@ -1,4 +1,5 @@
-//! The handle of a disk: the switches that a test sets, from any thread, while the disk is mounted.
+//! The handle through which a test injects faults into a simulated disk, from any thread, while the
+//! disk is mounted.
 
 use std::io;
 use std::path::Path;

@@ -1,7 +1,6 @@
-//! The content of a file in its two states.
-//!
-//! A sync must never cost more than the blocks that were written since the last one: a database
-//! syncs a large log segment hundreds of times a second.
+//! The visible content and the durable content of a simulated file. The cost of a sync must depend
+//! only on the blocks written since the previous sync, because a database syncs a large log segment
+//! hundreds of times per second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Copies a directory tree of this machine into a new disk. It never changes the source.
+//! Copies a real directory tree into a new simulated disk, without modifying the source.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};

@@ -1,4 +1,4 @@
-//! Files, directories and the other things that can have a name.
+//! Inodes of the simulated file system: files, directories and the other file types.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -1,7 +1,6 @@
-//! A [`Disk`] as a directory of this machine.
-//!
-//! An unmount must never wait for the processes that use the disk, because a test may have frozen
-//! them. fuser's own unmount fails while a file is open, so this file mounts and unmounts by itself.
+//! Mounts a [`Disk`] at a local directory. Unmounting must never wait for the processes that use
+//! the disk, because a test may have frozen them. The unmount of the `fuser` crate fails while a
+//! file is open, so this module does its own mounting and unmounting.
 
 use std::fs::{self, OpenOptions};
 use std::io;

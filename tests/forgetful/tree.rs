@@ -1,6 +1,6 @@
-//! The names of a disk in their two states: what processes see, and what a power cut would leave.
-//!
-//! An inode must stay while either state names it or the kernel refers to it, and no longer.
+//! The directory tree of a simulated disk in its two states: the visible one, and the durable one
+//! that would survive a power cut. An inode is kept exactly as long as either state or the kernel
+//! refers to it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

@@ -1,4 +1,5 @@
-//! Finds and removes the mounts of this file system. It must never unmount another file system.
+//! Finds and removes mounts of the simulated file system. It must never unmount any other file
+//! system.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;

@@ -1,8 +1,7 @@
-//! Fuzzing by seeded mutation of samples, for the readers that Regent has written itself.
-//!
-//! An ordinary test run tries the same few thousand inputs each time. `make fuzz` sets [`SECONDS`], and
-//! tries new ones for that long. Coverage does not guide the mutations, so the samples must show each form of
-//! a format.
+//! Fuzzes Regent's hand-written parsers with seeded mutations of sample inputs. A normal test run
+//! always tries the same few thousand inputs, while `make fuzz` sets [`SECONDS`] and tries new
+//! inputs for that long. The mutations are not coverage-guided, so the samples must include every
+//! variant of a format.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant, SystemTime};

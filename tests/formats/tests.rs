@@ -1,4 +1,4 @@
-//! What golden files notice, shown with one small type in several releases.
+//! Tests which format changes the golden files detect, using several versions of one small type.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};

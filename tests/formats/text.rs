@@ -1,4 +1,4 @@
-//! Values as text: what `{:?}` prints, taken apart into one line for each plain value in it.
+//! Flattens the `{:?}` output of a value into one line of text for each primitive value inside it.
 
 use std::collections::BTreeSet;
 

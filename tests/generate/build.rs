@@ -1,4 +1,5 @@
-//! Compiles `proto/` with protox, so no `protoc` is needed. The descriptor set is for gRPC reflection.
+//! Compiles `proto/` with protox, so that `protoc` is not needed. It also produces the descriptor
+//! set for gRPC reflection.
 
 mod methods;
 mod servers;

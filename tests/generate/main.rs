@@ -1,6 +1,6 @@
-//! `src/rpc/generated` is what `build.rs` makes of `proto/`. `UPDATE=1` writes it.
-//!
-//! The code is checked in, so that a build of the program does not compile a protobuf compiler first.
+//! Checks that `src/rpc/generated` matches the code that `build.rs` generates from `proto/`;
+//! `UPDATE=1` rewrites it. The generated code is checked in so that building Regent does not first
+//! require building a protobuf compiler.
 
 use std::path::Path;
 use std::{env, fs, io};

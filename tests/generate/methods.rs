@@ -1,4 +1,5 @@
-//! Makes the typed constants of `regent_rpc::method`: one for each RPC that takes a single request.
+//! Generates the typed constants in `regent_rpc::method`, one for each RPC that takes a single
+//! request.
 
 use protox::prost_reflect::prost_types::{FileDescriptorSet, MethodDescriptorProto};
 

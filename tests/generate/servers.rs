@@ -1,6 +1,5 @@
-//! Rewrites tonic's generated servers, so that each unary RPC passes through `regent_rpc::unary::serve`.
-//!
-//! The traits and the public functions of the servers stay as tonic makes them.
+//! Rewrites tonic's generated servers so that every unary RPC passes through
+//! `regent_rpc::unary::serve`. The servers' traits and public functions are left unchanged.
 
 /// The indentation of an arm in a server's `match` of paths, and that of a module's items.
 const ARM: &str = "                ";

@@ -1,6 +1,6 @@
-//! A region is gone, as people live through it: the pager, two approvers, a change of the leader between
-//! their answers, and a hook that switches the host off. The hooks are those of docs/examples. The
-//! instances are played.
+//! Tests the loss of a region from the operators' point of view: the page, two approvals with a
+//! Raft leader change between them, and a fence hook that powers off the host. The hooks come from
+//! docs/examples, and the instances are simulated.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `regent bench` measures a lab, and leaves it as it was.
+//! Tests that `regent bench` removes everything that it created in the cluster it measured.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! Two teams share one cluster.
+//! Tests access control when two teams share one cluster: each identity can read and change only
+//! the services and elections bound to it.
 
 use regent_core::authz::AccessRole;
 

@@ -1,4 +1,5 @@
-//! Clients of three languages: campaign, proclaim, observe, and what they read of a refusal.
+//! Tests Rust, Python and JavaScript clients: the election calls (campaign, proclaim and observe)
+//! and the error details of a refused call.
 
 use std::process::Command;
 

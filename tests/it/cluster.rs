@@ -1,4 +1,4 @@
-//! A cluster of real processes for one test, and what the tests ask of it.
+//! A test fixture that runs a cluster of real coordinator processes, with helpers to query it.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

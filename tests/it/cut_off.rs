@@ -1,4 +1,4 @@
-//! Leases over the death and the freeze of nodes and holders, with real processes.
+//! Tests how leases behave when real coordinator or lease holder processes are killed or frozen.
 
 use std::time::Duration;
 

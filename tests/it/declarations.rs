@@ -1,4 +1,5 @@
-//! Declarations as files in a repository: shown, applied, compared, and without their secrets.
+//! Tests managing service declarations as files in a repository: showing, applying and comparing
+//! them without revealing their secrets.
 
 use std::fs;
 

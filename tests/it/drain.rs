@@ -1,4 +1,5 @@
-//! SIGTERM on the leader under load: it hands over first, and clients hardly notice.
+//! Tests that a Raft leader that receives SIGTERM under load transfers leadership before it exits,
+//! so that clients are barely affected.
 
 use std::time::Duration;
 

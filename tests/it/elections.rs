@@ -1,4 +1,5 @@
-//! `regent election`: a lease won, held, watched, proclaimed and given up by verbs alone.
+//! Tests `regent election`: acquiring, holding, watching, proclaiming on and resigning a lease
+//! using only CLI commands.
 
 use crate::cluster::Cluster;
 use crate::follow::Follow;

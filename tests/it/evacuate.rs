@@ -1,4 +1,5 @@
-//! Thirty services leave a zone while the leading node and a target host die. Their instances are played.
+//! Tests evacuating thirty services from a zone while the Raft leader and a target host fail. The
+//! instances are simulated.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -1,5 +1,5 @@
-//! Nodes that have no file left: connections take what the limit allows, or the system gives none. A node
-//! may be slower then, and must never end.
+//! Tests coordinators that run out of file descriptors, either because connections use up the limit
+//! or because the system provides none. A coordinator may slow down, but must never exit.
 
 use std::process::Command;
 use std::sync::Arc;

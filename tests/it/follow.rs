@@ -1,4 +1,5 @@
-//! A verb that does not end by itself: what it prints is read line by line as it comes.
+//! A test helper that runs a long-lived CLI command and reads its output line by line as it
+//! arrives.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;

@@ -1,10 +1,8 @@
-//! A real node whose disk runs full: it says so, the others go on, and with space it recovers by
-//! itself.
-//!
-//! The disk is a small tmpfs that only the node's own process sees (a mount namespace), filled
-//! through `/proc/<pid>/root`. The log is copied onto it without the space that was reserved for
-//! it, as a file system does it that copies on write or overcommits: so a write inside the log's
-//! file fails as well, not only the next file.
+//! Tests that a coordinator whose disk fills up reports the problem and recovers automatically once
+//! space is freed, while the other coordinators continue. The disk is a small tmpfs in the
+//! coordinator's own mount namespace, which the test fills through `/proc/<pid>/root`. The Raft log
+//! is copied there without its preallocated space, as on a copy-on-write or overcommitting file
+//! system, so writes inside the current log file fail as well as the creation of the next file.
 
 use std::io::Write as _;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The audit chain beyond the replicated window: lost histories, backups, and a retention.
+//! Tests the audit records that are older than the window kept in the replicated state: lost
+//! history files, backups and retention.
 
 use std::path::{Path, PathBuf};
 use std::process::Output;

@@ -1,4 +1,5 @@
-//! The HTTP port serves health and metrics to clients that the trust domain knows, and to no others.
+//! Tests that the HTTP port serves health checks and metrics only to clients of the cluster's trust
+//! domain.
 
 use std::path::Path;
 use std::process::Command;

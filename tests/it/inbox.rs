@@ -1,4 +1,4 @@
-//! A receiver of notifications on loopback, which keeps the requests that it accepts.
+//! A test webhook receiver on loopback, which records the notification requests that it accepts.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -1,4 +1,5 @@
-//! A node that forgot its votes must not start as if it had never voted (protocol.md B).
+//! Tests that a coordinator whose Raft log was deleted refuses to start, because it has forgotten
+//! its votes and could vote twice (protocol.md, section B).
 
 use crate::cluster::Cluster;
 use crate::own::{Own, said};

@@ -1,7 +1,6 @@
-//! The end-to-end tests: one binary, real processes, real certificates, loopback only.
-//!
-//! Each test has a cluster of its own in a directory of its own, so they run side by side. None
-//! sleeps to wait: each waits for a condition, with a deadline.
+//! The end-to-end tests, built as one binary, which use real processes and real certificates on
+//! loopback only. Each test has its own cluster and directory, so the tests can run in parallel.
+//! Tests wait for a condition with a deadline instead of sleeping.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,5 @@
-//! Nodes come and go while writes go on: add, promote, transfer, remove, the leader as well.
+//! Tests Raft membership changes under write load: adding and promoting coordinators, transferring
+//! leadership, and removing coordinators, including the leader.
 
 use std::process::Command;
 

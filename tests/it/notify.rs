@@ -1,4 +1,5 @@
-//! Notifications from real nodes. The instances are played; `database::notify` has real ones.
+//! Tests notifications sent by real coordinators about simulated instances. `database::notify`
+//! tests them with real PostgreSQL instances.
 
 use std::process::Command;
 

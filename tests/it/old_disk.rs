@@ -1,4 +1,5 @@
-//! A node whose disk went back in time gets no vote (protocol.md B).
+//! Tests that a coordinator restored from an old disk image is quarantined and cannot vote
+//! (protocol.md, section B).
 
 use regent_lab::process::ProcessSignal;
 

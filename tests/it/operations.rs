@@ -1,4 +1,4 @@
-//! `regent operations` on a cluster without databases.
+//! Tests `regent operations` on a cluster without databases.
 
 use std::fs::File;
 

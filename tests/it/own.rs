@@ -1,5 +1,5 @@
-//! A node that a test starts itself, beside the lab's or in the place of one: its exit code can be
-//! seen, and it can be wrapped into something.
+//! A coordinator process that the test starts directly, in addition to or in place of one that the
+//! lab manages. The test can then read its exit code or run it under a wrapper command.
 
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};

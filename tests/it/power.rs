@@ -1,6 +1,7 @@
-//! Power cuts under whole nodes: real processes on a file system that forgets what was not synced.
-//! The log alone is cut more often, in the tests of regent-raft; here it is the log together with
-//! snapshots, identity, the history of the audit chain, and what the nodes make of each other.
+//! Tests power failures of whole coordinators, by running real processes on a file system that
+//! loses unsynced data. The tests of `regent-raft` cover the Raft log alone with more power cuts.
+//! These tests cover the log together with snapshots, coordinator identity, the audit history and
+//! the interaction between coordinators.
 
 use std::path::PathBuf;
 

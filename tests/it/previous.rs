@@ -1,7 +1,7 @@
-//! Two neighbouring releases run together: processes of the previous one are replaced one by one.
-//!
-//! `scripts/test/long` builds the previous release and runs these with the feature `previous`. Without the
-//! feature they are compiled and are no tests, so that no run counts what it did not try.
+//! Tests a rolling upgrade, in which the processes of the previous release are replaced one at a
+//! time. `scripts/test/long` builds the previous release and runs these tests with the feature
+//! `previous`. Without that feature they are compiled but not registered as tests, so that they are
+//! not counted as passed.
 
 #![cfg_attr(not(feature = "previous"), allow(dead_code))]
 

@@ -1,5 +1,6 @@
-//! Backup, restore and quorum-loss recovery: epochs rise, incarnations differ, what was held before
-//! is void (S3, protocol.md G).
+//! Tests coordinator backup, restore and recovery from quorum loss (protocol.md, section G). After
+//! a restore, the cluster incarnation must be new, earlier sessions and leases must be invalid, and
+//! epochs must still increase, as the monotonic epoch rule (S3) requires.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};

@@ -1,4 +1,5 @@
-//! A revoked identity loses what it has open and gets nothing new; the others notice nothing.
+//! Tests that a revoked identity loses its open streams and cannot reconnect, while other
+//! identities are unaffected.
 
 use std::fmt::Debug;
 

@@ -1,4 +1,4 @@
-//! mTLS, rights, rotation: with real processes and certificates.
+//! Tests mTLS, permissions and CA rotation with real processes and certificates.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! `regent services`: from a file to the cluster and back, and what is refused on the way.
+//! Tests `regent services`: applying a declaration file, reading it back from the cluster, and
+//! rejecting invalid declarations.
 
 use crate::cluster::Cluster;
 use crate::follow::Follow;

@@ -1,4 +1,4 @@
-//! What a process says about itself when it has started: its readiness to systemd, and its version.
+//! Tests that a started process reports its readiness to systemd and shows its version.
 
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;

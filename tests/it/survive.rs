@@ -1,4 +1,5 @@
-//! S10 and liveness: what was acknowledged is there after any minority died.
+//! Tests the log durability rule (S10) and liveness: after any minority of the coordinators fails,
+//! the cluster continues and has every acknowledged write.
 
 use regent_lab::process::ProcessSignal;
 

@@ -1,4 +1,4 @@
-//! Traces over OTLP: what a collector gets of one call.
+//! Tests that an RPC is exported to an OTLP collector as a trace span.
 
 use std::sync::{Arc, Mutex};
 

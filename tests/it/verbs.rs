@@ -1,4 +1,5 @@
-//! The verbs as a user meets them: output, refusals, exit codes, documents in step.
+//! Tests the CLI commands from a user's point of view: output, errors, exit codes, and whether the
+//! command reference is up to date.
 
 use std::process::Command;
 

@@ -1,5 +1,6 @@
-//! Load for the tests that break things: writers that go on through everything, and what must be
-//! true afterwards.
+//! Background write load for the fault injection tests. The writers keep running through every
+//! fault, and assertions afterwards check that no acknowledged write was lost and that the
+//! coordinators have the same state.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

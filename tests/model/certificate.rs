@@ -1,9 +1,9 @@
-//! protocol.md K, quorum mode: a primary that no coordinator reaches holds on by certificates.
-//!
-//! A certificate is a canary transaction that the sync set acknowledged. No write depends on a
-//! clock here: [`role_change`](crate::role_change) shows that without any. What a certificate
-//! bounds is for how long *reads* on a cut-off primary may be stale: ttl, and what its clock stood
-//! still, after the grant of a newer epoch. Clocks and units are those of [`lease`](crate::lease).
+//! Models failsafe mode in quorum mode (protocol.md, section K), where a primary that reaches no
+//! coordinator continues on quorum confirmations: test transactions that its synchronous standbys
+//! acknowledge. Write safety needs no clock, as [`role_change`](crate::role_change) shows;
+//! confirmations only limit stale reads on a partitioned primary to one TTL, plus any pause of its
+//! clock, after a newer epoch is granted. Clocks and units are the same as in
+//! [`lease`](crate::lease).
 
 use stateright::{Model, Property};
 

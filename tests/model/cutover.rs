@@ -1,8 +1,8 @@
-//! protocol.md R: an upgrade replaces the data of a service, and loses no commit.
-//!
-//! Instance 0 is the primary and the builder, and instance 1 its standby. Orders and reports are late, agents
-//! start again, and a failover or an operator can come at any moment. [`role_change`](crate::role_change)
-//! checks that failover, so it is one step here.
+//! Models an upgrade that replaces a service's data without losing a commit (protocol.md, section
+//! R); instance 0 is the primary and builds the copy, and instance 1 is its standby. Commands and
+//! reports can be delayed, agents can restart, and a failover or an operator can intervene at any
+//! moment. A failover is a single step here, because [`role_change`](crate::role_change) checks it
+//! in detail.
 
 use stateright::{Model, Property};
 

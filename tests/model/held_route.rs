@@ -1,8 +1,8 @@
-//! protocol.md K9: a coordinator keeps the write route of a primary that holds without a lease.
-//!
-//! The coordinator asks the leader, and the leader answers from the reports of two standbys. Either message
-//! can be delayed or lost, and the coordinator may never learn of a fence. All clocks run at the same rate
-//! here, because [`lease`](crate::lease) already checks the margins for their differences.
+//! Models the failsafe write route rule (K9): a coordinator keeps the write route of a primary that
+//! runs in failsafe mode without a lease. The coordinator queries the Raft leader, which answers
+//! from the reports of two standbys; either message can be delayed or lost, and the coordinator may
+//! never learn of a fence. All clocks run at the same rate, because [`lease`](crate::lease) checks
+//! the drift margins.
 
 use stateright::{Model, Property};
 

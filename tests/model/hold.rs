@@ -1,8 +1,8 @@
-//! protocol.md K5 and K6: the hold of a primary ends, and time alone proves that.
-//!
-//! The primary and its standbys are cut off together, so a certificate is there whenever the agent wants one.
-//! Operators set and remove the limit at any moment, renewals and their answers are late or lost, and the
-//! agent starts again or stands still. Clocks are exact here: [`lease`](crate::lease) checks their margins.
+//! Models the failsafe time limit (K5) and failsafe expiry (K6) rules: failsafe mode ends, and
+//! elapsed time alone proves that it has. The primary is partitioned together with its standbys, so
+//! it can always get a quorum confirmation; operators set or remove the limit at any moment,
+//! renewals and replies are delayed or lost, and the agent restarts or stalls. Clocks are exact,
+//! because [`lease`](crate::lease) checks the drift margins.
 
 use stateright::{Model, Property};
 

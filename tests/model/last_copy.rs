@@ -1,8 +1,8 @@
-//! protocol.md B3b: the way back for data that is in quarantine.
-//!
-//! A primary and its synchronous standby take one write. At any moment either comes back on an image from
-//! before or after that write, while its original may run on, cut off from the nodes. An operator admits the
-//! images under a fence. An operator who waives the proof of the old primary's end is right, as in D2 (e).
+//! Models the last copy recovery rule (B3b), by which an operator admits quarantined data under a
+//! fence. A primary and its synchronous standby accept one write, and at any moment either can
+//! restart from a disk image taken before or after that write, while the original may keep running,
+//! partitioned from the coordinators. An operator who waives the proof that the old primary has
+//! stopped is assumed to be right, as in case (e) of the fencing proof rule (D2).
 
 use stateright::{Model, Property};
 

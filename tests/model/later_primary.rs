@@ -1,7 +1,7 @@
-//! protocol.md G4: the log is restored from a backup, and another instance may have become primary since.
-//!
-//! Instance 0 is the primary of the backup. The old coordinators may fail over any number of times before
-//! they are lost. An operator then removes the instances that do not report, and the others are compared.
+//! Models the possible later primary rule (G4): the Raft log is restored from a backup, and another
+//! instance may have become primary since that backup. Instance 0 is the primary in the backup, and
+//! the old coordinators may fail over any number of times before they are lost. An operator then
+//! removes the instances that do not report, and the remaining ones are compared.
 
 use stateright::{Model, Property};
 

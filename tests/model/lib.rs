@@ -1,23 +1,34 @@
-//! The safety protocol as small models, checked exhaustively before the code exists.
+//! Small models of the safety protocol (protocol.md), checked exhaustively within stated bounds
+//! before the code is written. They show that the single writer (S1), commit durability (S2), lease
+//! exclusivity (S5), proven promotion (S6) and route freshness (S8) rules hold, and that omitting
+//! any protocol rule breaks one of them. A gap found here is fixed in protocol.md and in the model
+//! first, and then in the code.
 //!
-//! protocol.md is the law; here it is small enough for a machine to try every order of every step
-//! within stated bounds. What a model shows twice over: that with all rules S1, S2, S5, S6 and S8
-//! hold, and that each rule is needed, because without it one of them breaks. A hole found here is
-//! closed in protocol.md and here first, then in the code.
-//!
-//! Two models, each assuming what the other guarantees: [`lease`] is section C, with clocks and no
-//! PostgreSQL; [`role_change`] is section D with parts of B and E, with PostgreSQL and no clock, as quorum
-//! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
-//! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md), and
-//! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17 and D20, and
-//! [`streams`] the names of its streams, D18. [`rest`] is section Q, [`permits`] section V,
-//! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b. [`witnesses`] is the hold of lease
-//! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8. [`outside`] is section O, and [`sessions`] is Q6.
-//! [`volatile`] and [`singleton`] are lease mode for engines behind drivers, N1 to N14.
-//! [`restore`] is the promotion of a standby after a restore of the coordinators, G1 and G2, and
-//! [`later_primary`] is G4. [`maintenance`] has the pause and the grace period of a stopped agent, E5 and E6,
-//! and [`restart`] the hold that survives a restart of the agent, K10.
-//! [`held_route`] is the write route of a primary that holds, K9.
+//! - [`lease`] (section C; clocks but no PostgreSQL) and [`role_change`] (section D with parts of B
+//!   and E; PostgreSQL in quorum mode, which needs no clocks) each assume what the other
+//!   guarantees.
+//! - [`certificate`] and [`hold`]: failsafe mode (section K), the only part of quorum mode that
+//!   depends on clocks.
+//! - [`witnesses`]: witness confirmation (K7) and witness fencing (K8), which are failsafe mode in
+//!   lease mode.
+//! - [`held_route`]: the failsafe write route (K9). [`restart`]: failsafe state persistence (K10).
+//! - [`partitions`]: active-active services (docs/adr/0025-partitions.md).
+//! - [`cutover`]: upgrades that replace a service's data (section R).
+//! - [`timelines`]: WAL forks, with complete replay (D15), timeline divergence (D16), interrupted
+//!   promotion (D17) and cascading replication (D20).
+//! - [`streams`]: replication stream identity (D18).
+//! - [`rest`]: idle polling (section Q). [`sessions`]: the standby session keepalive (Q6).
+//! - [`permits`]: voluntary disruptions (section V).
+//! - [`container`]: the fencer deadline (F1), verified process termination (F6) and the inherited
+//!   fencer lock (F7) in a pod.
+//! - [`last_copy`]: last copy recovery (B3b).
+//! - [`rpo`]: the hard RPO, with the recovery point deadline (H7) and the recovery point bound
+//!   (H8).
+//! - [`outside`]: takeover from an external primary (section O).
+//! - [`volatile`] and [`singleton`]: lease mode for driver-managed engines (rules N1 to N14).
+//! - [`restore`]: promotion after a coordinator restore, with the missing former primary (G1) and
+//!   post-restore fencing wait (G2) rules. [`later_primary`]: the possible later primary rule (G4).
+//! - [`maintenance`]: the maintenance pause (E5) and the shutdown grace period (E6).
 
 pub mod certificate;
 pub mod container;

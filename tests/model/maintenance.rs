@@ -1,8 +1,8 @@
-//! protocol.md E5 and E6: a primary keeps running without its agent, during a pause or a grace period.
-//!
-//! In both cases the fencer's deadline no longer follows the lease. The log judges a silent primary by its
-//! last committed renewal, so that renewal must say so first. The model includes a manual failover, a restore
-//! of the coordinators, replication that degrades to asynchronous, and a copy of the primary's host.
+//! Models the maintenance pause (E5) and the shutdown grace period (E6), during which a primary
+//! runs without its agent and the fencer's deadline no longer follows the lease. The state machine
+//! evaluates an unresponsive primary by its last committed renewal, so a renewal must announce
+//! either case first. The model includes a manual failover, a coordinator restore, degradation to
+//! asynchronous replication, and a copy of the primary's host.
 
 use stateright::{Model, Property};
 

@@ -1,11 +1,9 @@
-//! protocol.md O: the takeover from an outside primary.
-//!
-//! The source has two hosts and a manager that promotes the other host when the primary stops. Regent has one
-//! copy, and no fence there. An approver says yes only when the manager has stopped. The agent probes the
-//! hosts, and the leader acts on the newest probe at any later moment.
-//!
-//! Until the takeover begins, an operator can also restart the source so that the copy cannot reconnect.
-//! Probes then fail, or cannot tell the source from a stopped one.
+//! Models the takeover from an external primary that Regent cannot fence (protocol.md, section O);
+//! the source has two hosts and a failover manager that promotes the other host when the primary
+//! stops, and Regent has one copy. An approver agrees only after that manager has stopped, the
+//! agent probes the hosts, and the Raft leader acts on the newest probe at any later time. Until
+//! the takeover begins, an operator can also restart the source so that the copy cannot reconnect,
+//! after which probes fail or cannot distinguish the source from a stopped one.
 
 use stateright::{Model, Property};
 

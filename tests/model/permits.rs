@@ -1,8 +1,8 @@
-//! protocol.md V: a voluntary stop leaves a service that takes writes.
-//!
-//! A commit waits for one standby. Each instance is to restart, and may never start again. One instance may
-//! crash. The leader's view is as old as it can be: a standby streams until the log has recorded its loss.
-//! A crash that the log does not know yet is no fault of the permits, so the invariant excuses it.
+//! Models disruption permits (protocol.md, section V): a voluntary stop must leave the service
+//! writable. A commit waits for one standby, every instance is due to restart and may never come
+//! back, and one instance may crash. The Raft leader assumes that a standby is streaming until the
+//! log records its loss, so the invariant excuses an outage caused by a crash that is not yet
+//! recorded.
 
 use stateright::{Model, Property};
 

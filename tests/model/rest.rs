@@ -1,12 +1,15 @@
-//! protocol.md Q: resting agents delay no verdict, and cause no false one unless a call is answered late.
+//! Models idle polling (protocol.md, section Q), which must not delay failure detection, nor cause
+//! a false detection unless a wake-up call is answered late. The invariants compare the Raft
+//! leader's decision to fence with the real state of the hosts, which the leader cannot see.
 //!
-//! One tick is 100 ms. A primary and two standbys rest, at different phases. Two [`Fault`]s may happen. The
-//! line between one agent and the leader may also have one outage, in which its messages wait or are lost.
-//! The leader fences a primary whose agent is silent or reports a crash, if it can count on both standbys.
-//!
-//! The invariants compare the fence with what has happened to the hosts, which the leader cannot read. An
-//! agent that has woken stays awake. No seldom test commit comes in time, and only a late renewal starts
-//! the others.
+//! - One tick is 100 ms. A primary and two standbys are idle, and poll at different phases.
+//! - Two [`Fault`]s may occur. The link between one agent and the leader may also have one outage,
+//!   which delays or drops messages.
+//! - The leader fences a primary whose agent is unresponsive or reports a crash, provided that it
+//!   can rely on both standbys.
+//! - An agent that has woken up stays awake.
+//! - The infrequent test commits of an idle agent never come in time, and only a late renewal
+//!   starts the frequent ones.
 
 use stateright::{Model, Property};
 

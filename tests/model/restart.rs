@@ -1,8 +1,9 @@
-//! protocol.md K10: a hold survives a restart of the agent that the log does not see.
-//!
-//! The log proves the end of a primary by the promises of its last committed renewal: its witnesses (K8) and
-//! its hold limit (K6). A new agent knows only the record on its disk, so that record must never promise
-//! less. A hard RPO (H7) binds in the same way as the witnesses, and is left out.
+//! Models the failsafe state persistence rule (K10): failsafe mode survives an agent restart that
+//! the Raft log does not see. The state machine proves that a primary has stopped from the
+//! witnesses (witness fencing, K8) and the time limit (failsafe expiry, K6) promised in its last
+//! committed renewal, so the record on disk, which is all that a new agent knows, must never
+//! promise less. The recovery point deadline (H7) of a hard RPO constrains the agent in the same
+//! way as the witnesses, and is not modelled.
 
 use stateright::{Model, Property};
 

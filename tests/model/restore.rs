@@ -1,8 +1,9 @@
-//! protocol.md G1 and G2: the coordinators are restored, and the old primary's agent does not report.
-//!
-//! The restored log does not know which standbys are the witnesses of the old primary's hold (K7), because
-//! the agent changes them at any time. It knows from the declaration whether the primary may hold without
-//! witnesses (A7). An operator may remove standbys from the declaration, and those never detach.
+//! Models the missing former primary (G1) and post-restore fencing wait (G2) rules, which apply
+//! when the coordinators are restored and the old primary's agent does not report. The restored log
+//! does not know which standbys keep that primary in failsafe mode (witness confirmation, K7),
+//! because the agent can change them at any time, but the declaration shows whether the primary may
+//! continue without witnesses (unchanged configuration, A7). An operator may remove standbys from
+//! the declaration, and those standbys never detach.
 
 use stateright::{Model, Property};
 

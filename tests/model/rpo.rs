@@ -1,7 +1,7 @@
-//! protocol.md H7 and H8: under a hard RPO, a remote standby lacks the commits of a bounded time.
-//!
-//! The agent may stand still at any moment, so only the fencer's deadline and the block keep the bound.
-//! Operators set and lift the policy at any moment, and renewals and their answers are late or lost.
+//! Models the recovery point deadline (H7) and recovery point bound (H8) rules: under a hard RPO, a
+//! remote standby lacks only the commits of a bounded period. The agent may stall at any moment, so
+//! only the fencer's deadline and the blocking of commits enforce the bound. Operators set and
+//! remove the policy at any moment, and renewals and replies are delayed or lost.
 
 use stateright::{Model, Property};
 

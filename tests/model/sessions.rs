@@ -1,11 +1,12 @@
-//! protocol.md Q6: the reports of a resting standby keep its session, so that it may renew rarely.
+//! Models the standby session keepalive rule (Q6): an idle standby's reports keep its session
+//! alive, so that it can renew rarely. The instance identity (B5) and host replacement (B3a) rules
+//! treat an expired session as an absent agent, so a session must expire only if its agent is dead,
+//! and no later than if every report included a renewal.
 //!
-//! One tick is the time between two reports. The standby speaks to one node, which may freeze. The leader
-//! may change, the standby may die, and it may get a grant. A frozen node takes no report and answers no
-//! renewal, and only an unanswered renewal makes the agent leave it.
-//!
-//! B5 and B3a read the end of a session as "the agent is away". So the invariants are that a session ends
-//! only if its agent is dead, and that it ends no later than if each report had a renewal.
+//! - One tick is the interval between two reports.
+//! - The standby is connected to one coordinator, which may freeze and then processes neither
+//!   reports nor renewals. Only an unanswered renewal makes the agent switch coordinators.
+//! - The Raft leader may change, and the standby may die or be granted the primary role.
 
 use stateright::{Model, Property};
 

@@ -1,8 +1,8 @@
-//! N13 and N14: a program without data runs on at most one instance.
-//!
-//! Such a program has no closed state, so its start is its promotion. A grant needs only OUT. Orders and
-//! the answers to renewals can be late, and an agent can stand still for any time. The program can crash,
-//! and restarts in place under the same lease. Clocks are exact here: [`crate::lease`] has their drift.
+//! Models the singleton start (N13) and singleton restart (N14) rules: a program without data runs
+//! on at most one instance. Such a program cannot run while rejecting clients, so starting it is
+//! its promotion, and a grant needs only proof that the previous holder is fenced. Commands and
+//! renewal replies can be delayed, an agent can stall indefinitely, and a crashed program restarts
+//! in place under the same lease; clocks are exact, because [`crate::lease`] covers drift.
 
 use stateright::{Model, Property};
 

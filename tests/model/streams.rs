@@ -1,9 +1,8 @@
-//! protocol.md D18: only an instance's own stream acknowledges a commit, once its name has a tag.
-//!
-//! A commit waits for two standbys. PostgreSQL counts each stream that has a listed name. The names change
-//! as in an upgrade, for one standby after the other, and the sender of a standby's former stream may
-//! linger. A foreign receiver comes at any time, under the plain name of a standby. The agent ends it at
-//! any later moment.
+//! Models the replication stream identity rule (D18): once an instance's stream name is tagged,
+//! only its own stream can acknowledge a commit. A commit waits for two standbys, PostgreSQL counts
+//! every stream with a listed name, and the names change one standby at a time as in an upgrade,
+//! while the walsender of a former stream may linger. A foreign receiver can connect at any time
+//! under a standby's untagged name, and the agent terminates it at any later time.
 
 use stateright::{Model, Property};
 

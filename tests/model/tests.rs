@@ -1,5 +1,5 @@
-//! The models on trial: with all rules nothing breaks and everything happens; without any one of
-//! them, something does.
+//! Runs the model checker on each model. With all rules enabled, every invariant must hold and
+//! every expected situation must be reachable. With any one rule disabled, an invariant must fail.
 
 use std::fmt::Debug;
 use std::hash::Hash;

@@ -1,9 +1,9 @@
-//! protocol.md D15 to D17 and D20, and the numbers of timelines (docs/adr/0012-timelines.md).
-//!
-//! [`role_change`](crate::role_change) assumes that acknowledgements are true, that a comparison finds each
-//! fork, and that a promotion keeps all WAL. This model checks those three. In return it assumes one primary
-//! at a time, and a candidate with all acknowledged commits on its disk. All WAL lies in one segment, where
-//! PostgreSQL accepts a standby that is ahead of a fork.
+//! Models timeline numbering (docs/adr/0012-timelines.md) and the complete replay (D15), timeline
+//! divergence (D16), interrupted promotion (D17) and cascading replication (D20) rules. It checks
+//! three assumptions of [`role_change`](crate::role_change): acknowledgements are true, comparing
+//! histories finds every fork, and a promotion keeps all WAL. In return it assumes one primary at a
+//! time and a candidate with all acknowledged commits on disk, and keeps all WAL in one segment,
+//! where PostgreSQL accepts a standby that is ahead of a fork.
 
 use stateright::{Model, Property};
 

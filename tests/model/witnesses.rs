@@ -1,8 +1,9 @@
-//! protocol.md K7 and K8: a primary in lease mode outlives its coordinators, and its end can be proved.
-//!
-//! No commit waits for a standby, so a receipt stops none. A receipt only ends the certificates. The agent
-//! changes its witnesses at any moment, and renewals and their answers are late or lost. Clocks are exact
-//! here: [`lease`](crate::lease) checks their margins.
+//! Models the witness confirmation (K7) and witness fencing (K8) rules: a lease-mode primary
+//! survives the loss of the coordinators, yet can still be proven to have stopped. Commits do not
+//! wait for standbys, so a standby's fence acknowledgement blocks no commit and only ends the
+//! primary's quorum confirmations. The agent changes its witnesses at any moment and renewals and
+//! replies are delayed or lost, but clocks are exact, because [`lease`](crate::lease) checks the
+//! drift margins.
 
 use stateright::{Model, Property};
 

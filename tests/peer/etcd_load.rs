@@ -1,10 +1,9 @@
-//! The load of `regent bench proclaim`, `read` and `watch`, against etcd: the same client library, the same
-//! TLS, the same loop, so that `scripts/bench` can put the peer's figures of the same minutes beside
-//! ours. Absolute times of a shared machine drift; a ratio within one run does not.
-//!
-//! `etcd_load put|range|watch CLIENTS SECONDS PKI_DIR ENDPOINT...`: prints one JSON object. Clients of
-//! `put` and `range` are on the leader only, at most 16 connections, as `--leader-only` does it;
-//! watchers are spread over all members, on 12 connections.
+//! Runs the workloads of `regent bench proclaim`, `read` and `watch` against etcd with the same
+//! client library, TLS setup and loop, so that `scripts/bench` can compare both systems in one run
+//! (absolute times drift on a shared machine, but their ratio does not). `etcd_load put|range|watch
+//! CLIENTS SECONDS PKI_DIR ENDPOINT...` prints one JSON object. Clients of `put` and `range` use at
+//! most 16 connections to the leader, as with `--leader-only`, while watchers use 12 connections
+//! spread over all members.
 
 use std::error::Error;
 use std::path::Path;

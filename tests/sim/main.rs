@@ -1,5 +1,5 @@
-//! regent-sim: the deterministic simulator. A run is a function of its seed; a seed that fails is
-//! printed together with the command that replays it.
+//! The entry point of `regent-sim`, the deterministic simulator. A run depends only on its seed,
+//! and a failing seed is printed with the command that replays it.
 
 mod agents;
 mod databases;

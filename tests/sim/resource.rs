@@ -1,6 +1,7 @@
-//! What an election guards: a file, a queue, a device. Holders write to it under their epoch, and
-//! their writes may be long on the way: a buffer, a retransmission, a frozen process. Both depths
-//! use it; it needs no clock, so it holds beyond A1 as well.
+//! Models a resource that an election protects, such as a file, queue or device. Lease holders tag
+//! their writes with their epoch, and a buffer, a retransmission or a frozen process can delay a
+//! write for a long time. Both the coordinator and the lease simulators use it, and it needs no
+//! clock, so it stays safe even without bounded clock drift (A1).
 
 use regent_core::id::Epoch;
 use regent_core::lease::EpochGuard;

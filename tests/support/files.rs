@@ -1,4 +1,4 @@
-//! Copies of directories, for tests that restore an old image of a disk.
+//! Copies directories, for tests that restore an old disk image.
 
 use std::fs;
 use std::path::Path;

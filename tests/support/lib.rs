@@ -1,7 +1,6 @@
-//! Code that the tests of several crates share.
-//!
-//! This crate must not depend on another crate of Regent. The tests that use it would otherwise wait for that
-//! crate's build, and that crate's own unit tests would link two copies of it.
+//! Helpers shared by the tests of several crates. This crate must not depend on any other Regent
+//! crate. Otherwise every test that uses it would wait for that crate to build, and that crate's
+//! unit tests would link two copies of it.
 
 mod files;
 mod port;

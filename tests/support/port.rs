@@ -1,4 +1,5 @@
-//! A loopback port that stays reserved for a test while its server is down.
+//! Reserves a loopback port for a test, so that nothing else takes it while the test's server is
+//! down.
 
 use std::net::SocketAddr;
 

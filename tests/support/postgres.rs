@@ -1,7 +1,7 @@
-//! One `initdb` for many tests: the first test makes a data directory, and the others get copies of it.
-//!
-//! All copies have one system identifier. A test that needs a second cluster makes that one itself.
-//! [`Leftovers`] cleans up after the servers that a test without a lab has killed.
+//! Shares one `initdb` run among many tests: the first test creates a data directory, and the
+//! others get copies. All copies have the same system identifier, so a test that needs a distinct
+//! cluster must create its own. [`Leftovers`] cleans up after servers that a test killed outside a
+//! lab (a managed test cluster).
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

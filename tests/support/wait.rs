@@ -1,4 +1,4 @@
-//! Waits for a condition by polling it, with a time limit in real time.
+//! Polls a condition until it is true or a wall-clock time limit expires.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Each row of the table of assurances names a test, and each test that it names exists.
+//! Checks that every row in the documentation's table of assurances cites a test, and that every
+//! cited test exists.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,8 +1,7 @@
-//! Circles of imports between sibling modules, in each folder of each crate in `src` and `jepsen`.
-//!
-//! A module includes all modules below it, so `a/x.rs` that names `b/y.rs` is an import of `b` by `a`.
-//! Imports between a module and its own children do not count. A circle is a largest set of siblings
-//! in which each one reaches all others. `circles.txt` has the known ones, and may only shrink.
+//! Detects import cycles (maximal sets of sibling modules that all reach each other) in every
+//! folder of the crates in `src` and `jepsen`. A module includes its descendants, so a reference
+//! from `a/x.rs` to `b/y.rs` counts as `a` importing `b`, while imports between a module and its
+//! own children are ignored. `circles.txt` lists the known cycles, and may only shrink.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

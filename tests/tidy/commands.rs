@@ -1,4 +1,5 @@
-//! Each command of the reference has a step in `jepsen/run life`, or a stated reason why it has none.
+//! Checks that every command in the CLI reference is either exercised by the lifecycle test
+//! `jepsen/run life` or has a stated reason why not.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Every key of a configuration file has its place in the reference, `docs/config.md`.
+//! Checks that every configuration key is documented in `docs/config.md`.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,8 +1,7 @@
-//! The imports of a crate's product code, read as text.
-//!
-//! An import is any path that begins with `crate`, `super`, `self` or an imported name, in a `use` or in
-//! code. Items under `#[cfg(test)]`, comments and strings do not count. A glob counts as an import of its
-//! module only, and a method call is no import.
+//! Extracts the imports of a crate's non-test code by scanning its text. An import is any path that
+//! begins with `crate`, `super`, `self` or an imported name, whether in a `use` or in code, and a
+//! glob imports only its module. Items under `#[cfg(test)]`, comments, strings and method calls are
+//! ignored.
 
 use std::collections::BTreeMap;
 

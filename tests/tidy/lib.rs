@@ -1,6 +1,6 @@
-//! Checks on the tree itself: layering, file length, headers, banned names and marks, and documents
-//! that must stay in step with the code. It reads files as text and never writes, unless `UPDATE=1`
-//! asks it to rewrite a generated document.
+//! Lints for the source tree: layering, file length, module headers, banned names and markers, and
+//! documents that must match the code. The checks read files as text and write nothing, unless
+//! `UPDATE=1` is set to regenerate a document.
 
 #![cfg(test)]
 

@@ -1,4 +1,4 @@
-//! What crates may depend on, where the compiler cannot know.
+//! Checks the Cargo manifests against dependency restrictions that the compiler cannot enforce.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Checks on the wording of the manual and on the screens that it shows.
+//! Checks the manual's wording, and that the command output it shows matches the golden files.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! docs/metrics.md lists every metric that a node or an agent has.
+//! Checks that docs/metrics.md lists every metric that a coordinator or an agent exports.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Each `reason!` of the product has a sentence, and gives the fields that its sentences name.
+//! Checks that every `reason!` in non-test code has a message template, and supplies the fields
+//! that its templates use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,6 @@
-//! Each message that the runbooks quote exists in the product, so that a search for a log line
-//! finds its entry. The quotes are the code spans in the lines that start with `**Message`.
+//! Checks that every message quoted in the runbooks exists in the code, so that searching for a log
+//! line finds its runbook entry. The quotes are the code spans on lines that start with
+//! `**Message`.
 
 use std::fs;
 

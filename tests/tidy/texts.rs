@@ -1,7 +1,6 @@
-//! The frozen sentences are those that the last release without codes puts into the replicated state.
-//!
-//! The golden log of `regent-core` proves that for the refusals that its tests reach. This list has the
-//! others too.
+//! Checks that the frozen message texts match those that the last release without reason codes
+//! writes to the replicated state. The golden log of `regent-core` proves this only for the
+//! refusals that its tests reach, while this check also covers the others.
 
 use std::collections::BTreeSet;
 use std::fs;

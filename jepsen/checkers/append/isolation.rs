@@ -1,9 +1,7 @@
-//! Asks `adya`, which implements the method of Elle, about the transactions that were not lost.
-//!
-//! All of them must satisfy snapshot isolation. Writers and last reads must also respect real time. Other
-//! reads need not, because an old primary may serve old data until it stops.
-//!
-//! It never asks for serializability: the clients run at REPEATABLE READ, which allows write skew.
+//! Uses `adya`, which implements Elle's method, to check that all transactions that were not lost
+//! satisfy snapshot isolation. Writers and final reads must also respect real-time order, but other
+//! reads need not, because an old primary may serve stale data until it stops. Serializability is
+//! not checked, because the clients use REPEATABLE READ, which allows write skew.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! The lists at the end of the run, and the transaction that sent each element.
-//!
-//! The last reads decide what survived. A key without a last read decides nothing: its elements are
-//! never called lost.
+//! Reconstructs the lists at the end of a run, and the transaction that sent each element. The
+//! final reads determine which elements survived. Elements of a key without a final read are never
+//! reported as lost.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

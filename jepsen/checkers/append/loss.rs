@@ -1,14 +1,16 @@
-//! Judges the transactions that the last reads lack (S2, S7).
-//!
-//! A promotion may cut the old primary's WAL at one point, and may do nothing else:
+//! Checks transactions that are missing from the final reads against the commit durability (S2) and
+//! bounded data loss (S7) rules. A promotion may only truncate the old primary's WAL at a single
+//! point:
 //!
 //! ```text
 //! epoch 1   a  b  c │ d  e        d and e are lost: each as a whole, and within the grant's bound
 //! epoch 2           └─ f  g       nothing here has seen d or e
 //! ```
-//! A commit with an unknown outcome may vanish in both modes, even after a read-only transaction saw it.
-//! A cancelled wait for the standbys makes it visible, and Regent promises nothing about such a commit
-//! (docs/postgres-replication.md, "Commits that bypass synchronous replication"). These commits are counted.
+//!
+//! A commit with an unknown outcome is only counted, and may vanish in both lease and quorum mode
+//! even after a read-only transaction saw it, because a cancelled wait for the standbys makes it
+//! visible without any guarantee from Regent (docs/postgres-replication.md, "Commits that bypass
+//! synchronous replication").
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Counts that say how much a history of `append` proves. None of them is a finding.
+//! Computes statistics that show how much an `append` history proves. They are informational and
+//! never count as violations.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,10 +1,11 @@
-//! The checker of `append`: lists in PostgreSQL lose no acknowledged element, and stay isolated (S1, S2).
+//! Checks the `append` workload against the single writer (S1) and commit durability (S2) rules.
+//! Lists in PostgreSQL must lose no acknowledged element, and transactions must stay isolated.
 //!
 //! | module | question |
 //! |---|---|
-//! | `lists` | Which elements were sent, and which of them are in the last reads? |
-//! | `loss` | Does a grant allow each loss? |
-//! | `isolation` | Is the rest of the history snapshot isolated, and are its writes in real-time order? |
+//! | `lists` | Which elements were sent, and which of them appear in the final reads? |
+//! | `loss` | Was each loss allowed by the grant of a new primary? |
+//! | `isolation` | Is the remaining history snapshot isolated, with its writes in real-time order? |
 //! | `measure` | How much does the history prove? |
 
 mod isolation;

@@ -1,4 +1,5 @@
-//! The planted errors of `append`: one for the losses, one for the epochs, and one for `adya`.
+//! The deliberate errors that are injected into an `append` history to test its checker: one for
+//! the loss check, one for the epoch check and one for `adya`.
 
 use serde_json::Value;
 

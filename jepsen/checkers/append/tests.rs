@@ -1,6 +1,5 @@
-//! Runs the checker on a simulated primary with snapshot isolation, unknown outcomes and failovers.
-//!
-//! The simulated primary is correct, so each finding here is a false alarm.
+//! Runs the `append` checker against a simulated primary with snapshot isolation, unknown outcomes
+//! and failovers. The simulated primary is correct, so any finding is a false positive.
 
 use std::collections::{BTreeMap, HashMap};
 

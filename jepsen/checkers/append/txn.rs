@@ -1,6 +1,6 @@
-//! A transaction of `append`, parsed from its lines.
-//!
-//! Only an acknowledged transaction has reads. What another one read may never have been committed.
+//! Parses a transaction of the `append` workload from its history lines. Only acknowledged
+//! transactions keep their reads, because any other transaction may have read data that was never
+//! committed.
 
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
-//! The checker of `election`: each election is linearizable (S3, S4, S11).
-//!
-//! `model` says what an election may do, and `search` looks for an order of the operations that fits it.
+//! Checks that each election in the `election` workload is linearizable, which covers the monotonic
+//! epoch (S3), stale command (S4) and linearizable read (S11) rules. `model` defines the allowed
+//! behaviour, and `search` finds an order of the operations that satisfies it.
 
 mod model;
 mod search;

@@ -1,11 +1,8 @@
-//! One election as a sequential object.
-//!
-//! A session may lapse at any time, so a refusal proves nothing and is no step. A grant may be *silent*:
-//! its campaign is still open, has given up, or reports only a later grant. The first read that shows
-//! the epoch then takes the place of that grant.
-//!
-//! A resignation ends the right to proclaim, but reads may still show the value. The client library
-//! answers without asking a node when the lease is already lost.
+//! The sequential model of one election, in which a refusal is not a step, because a session may
+//! expire at any time. A grant is *silent* if its campaign is still pending, has given up or
+//! reports only a later grant, and the first read that shows its epoch then represents it. After a
+//! resignation the holder may no longer proclaim, but reads may still show its value, because the
+//! client library answers without contacting a coordinator when the lease is already lost.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,8 +1,7 @@
-//! Searches each election for a linearization, with the Wing-Gong-Lowe algorithm of `todc-utils`.
-//!
-//! That library has neither a time limit nor a diagnosis. So each search runs on its own thread, and
-//! bisection finds the first operation that no order explains. A search that runs out of time is never
-//! a finding.
+//! Searches for a linearization of each election with the Wing-Gong-Lowe algorithm of `todc-utils`.
+//! That library has no timeout and no diagnostics, so each search runs on its own thread, and
+//! bisection finds the first operation that no order explains. A search that times out never counts
+//! as a violation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};

@@ -1,4 +1,5 @@
-//! Compares the search with a correct election, and with a trial of all orders.
+//! Tests the linearizability search on histories of a correct election, and against a brute-force
+//! search of all orders.
 
 use std::time::{Duration, Instant};
 

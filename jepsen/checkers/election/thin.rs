@@ -1,9 +1,8 @@
-//! Takes out the reads that cannot change the search's answer.
-//!
-//! The search tries each subset of the reads that overlap. Twelve readers can keep it from refuting a history
-//! in time. But no value is sent twice, so the states that explain one answer follow each other directly.
-//! If the read that ends first and the read that begins last have a place there, each equal read has one.
-//! The read that begins first stays too, because it may stand for a silent grant.
+//! Removes reads that cannot change the result of the linearizability search, which tries every
+//! subset of overlapping reads and can time out with just twelve readers. No value is sent twice,
+//! so the states that explain one answer are consecutive, and all equal reads fit if the one that
+//! ends first and the one that begins last do. The read that begins first is also kept, because it
+//! may represent a grant that no campaign reported.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,4 +1,5 @@
-//! The chores of an application. Each one begins in its own step, and goes on beside the next one.
+//! Lifecycle test steps that start an application's background job, such as a migration or bulk
+//! load. The job keeps running during the next step.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Steps in which data is damaged or lost, and the runbook repairs it.
+//! Lifecycle test steps that damage or delete data, and then repair it by following the runbook.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;

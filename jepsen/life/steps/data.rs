@@ -1,4 +1,4 @@
-//! Steps that back up, restore, upgrade and verify the data.
+//! Lifecycle test steps that back up, restore, upgrade and verify the data.
 
 use std::time::Duration;
 

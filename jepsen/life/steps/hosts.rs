@@ -1,4 +1,5 @@
-//! The chores of a host: new packages, a reboot, and new certificates.
+//! Lifecycle test steps for routine host maintenance: package upgrades, reboots and certificate
+//! renewals.
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! Steps that add, remove and repair instances, and the way out of Regent and back.
+//! Lifecycle test steps that add, remove and repair instances, or release a service from Regent and
+//! adopt it again.
 
 use std::time::Duration;
 

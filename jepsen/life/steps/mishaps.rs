@@ -1,4 +1,5 @@
-//! Steps in which a person makes a mistake, a screen names it, and the runbook repairs it.
+//! Lifecycle test steps that simulate an operator's mistake, check that Regent's output reports it,
+//! and repair it by following the runbook.
 
 use std::process::Stdio;
 use std::time::Duration;

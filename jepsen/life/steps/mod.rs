@@ -1,5 +1,6 @@
-//! What each step does, one file for each family. A step runs the commands of the manual, and then looks at
-//! their effect in PostgreSQL. `../without-step.txt` names the commands that no step runs.
+//! Implements the steps of lifecycle tests, with one file per family. A step runs the commands from
+//! the manual and then verifies their effect in PostgreSQL. `../without-step.txt` lists the
+//! commands that no step runs.
 
 mod chores;
 mod damage;

@@ -1,4 +1,5 @@
-//! Steps for the nodes, and for what they keep beside the services.
+//! Lifecycle test steps that act on the coordinators and on their cluster-wide state, such as
+//! timing settings and bindings.
 
 use regent_lab::LabNode;
 

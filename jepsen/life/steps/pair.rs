@@ -1,4 +1,4 @@
-//! Steps of a pair of sites.
+//! Lifecycle test steps for an active-active pair: handover, reload, takeover and schema migration.
 
 use regent_lab::databases::{ADMIN, APP};
 

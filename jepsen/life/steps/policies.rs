@@ -1,4 +1,5 @@
-//! Steps that try the policies for disaster recovery: a hold, a hard RPO, relays, and a scheduled drill.
+//! Lifecycle test steps that exercise the disaster recovery policies: failsafe mode, a hard RPO,
+//! cascading replication and a scheduled drill.
 
 use std::time::Duration;
 

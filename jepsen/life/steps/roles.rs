@@ -1,4 +1,4 @@
-//! Steps that change the primary: by a command, or because it dies.
+//! Lifecycle test steps that change the primary, either by a command or by making it fail.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Steps that restart, reload and clone instances, and change settings and policy.
+//! Lifecycle test steps that restart, reload and clone instances, and change settings and policy.
 
 use std::os::unix::fs::MetadataExt as _;
 

@@ -1,4 +1,5 @@
-//! Which pairs have been tried: a step after a step, under a condition, and on a trait of the shape.
+//! Tracks the pairwise coverage of lifecycle tests: each step after another step, under each
+//! condition, and with each trait of the service's configuration.
 
 use std::collections::BTreeSet;
 

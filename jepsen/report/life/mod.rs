@@ -1,6 +1,7 @@
-//! A life: one service, and the steps that happen to it. Its record is the same file with the outcome.
-//!
-//! - `shape`, `step`: what can be drawn. `coverage`: which pairs were tried. `tables`: the results page.
+//! Describes a lifecycle test, which is one service and the steps applied to it, and its result
+//! record, which is the same file plus the outcome. `shape` and `step` define what can be
+//! generated, `coverage` tracks the tested pairwise combinations, and `tables` renders the results
+//! page.
 
 pub mod coverage;
 pub mod record;

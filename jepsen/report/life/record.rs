@@ -1,4 +1,5 @@
-//! The file of a life, and the record of one run of it. A record can be replayed as it is.
+//! The file formats of a lifecycle test and of the record of one run. A record can be replayed
+//! without modification.
 
 use std::fmt;
 use std::path::Path;

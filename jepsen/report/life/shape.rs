@@ -1,4 +1,4 @@
-//! The shape of a life's service: how it was made, and what it runs on.
+//! The configuration of the service in a lifecycle test: how it was created, and what it runs on.
 
 use std::fmt;
 

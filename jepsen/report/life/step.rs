@@ -1,4 +1,5 @@
-//! The steps and conditions of a life, with what each one needs and how long it may pause writes.
+//! Defines the steps and conditions of lifecycle tests, with their prerequisites and how long each
+//! may pause writes.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The tables of the results page about lives, from all published records.
+//! Renders the results page's tables about lifecycle tests from all published records.
 
 use std::collections::{BTreeMap, BTreeSet};
 

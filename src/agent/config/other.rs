@@ -1,4 +1,5 @@
-//! The tables `driver` and `program` of `agent.toml`.
+//! The tables `driver` and `program` of `agent.toml`, which configure an engine other than
+//! PostgreSQL.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,9 +21,9 @@ pub type NonPostgresConfig = AgentConfig<Option<IgnoredAny>>;
 /// The configuration of an agent of any engine.
 #[derive(Clone, Debug)]
 pub enum AgentFile {
-    /// With the table `postgres`.
+    /// A configuration with the table `postgres`.
     Postgres(Box<AgentConfig>),
-    /// With another one.
+    /// A configuration with the table `driver` or `program`.
     Other(Box<NonPostgresConfig>),
 }
 
@@ -30,17 +31,17 @@ pub enum AgentFile {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DriverConfig {
-    /// The driver's program, and its arguments.
+    /// The driver's executable and its arguments.
     pub command: Vec<String>,
-    /// The server's directory.
+    /// The server's data directory.
     pub data_dir: PathBuf,
     /// The address on which the server listens.
     pub listen_host: String,
-    /// Its port.
+    /// The port on which the server listens.
     pub port: u16,
-    /// The user of server and driver, if the agent is root.
+    /// The user that runs the server and the driver, if the agent is root.
     pub run_as: Option<String>,
-    /// The driver's own keys.
+    /// Driver-specific settings, which are passed to the driver unchanged.
     #[serde(default)]
     pub settings: serde_json::Map<String, serde_json::Value>,
 }
@@ -49,21 +50,22 @@ pub struct DriverConfig {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProgramConfig {
-    /// The program, and its arguments. It stays in the foreground.
+    /// The program and its arguments. The program must stay in the foreground.
     pub command: Vec<String>,
-    /// Its working directory.
+    /// The program's working directory.
     pub dir: PathBuf,
-    /// The file for its output; by default `program.log` in `dir`.
+    /// The file for the program's output. The default is `program.log` in `dir`.
     pub log: Option<PathBuf>,
-    /// Further variables for it.
+    /// Additional environment variables for the program.
     pub environment: BTreeMap<String, String>,
-    /// Its user, if the agent is root.
+    /// The user that runs the program, if the agent is root.
     pub run_as: Option<String>,
-    /// A command that exits with 0 while the program is healthy; empty: it is healthy while it runs.
+    /// A command that exits with 0 while the program is healthy. If empty, a running program counts
+    /// as healthy.
     pub check: Vec<String>,
     /// The time between two checks, and the timeout of each.
     pub check_interval_ms: u64,
-    /// The agent kills the program after so many failed checks in a row.
+    /// The agent kills the program after this many consecutive failed checks.
     pub check_failures: u32,
 }
 
@@ -92,7 +94,7 @@ impl AgentFile {
     /// Reads and checks the file. Relative paths are relative to it.
     ///
     /// # Errors
-    /// [`ConfigError`] names the field and the fix.
+    /// [`AgentConfigError`] names the field and the fix.
     pub fn read(path: &Path) -> Result<Self, AgentConfigError> {
         let mut config = NonPostgresConfig::read_common(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
@@ -135,7 +137,8 @@ fn invalid_value<T>(
     Err(AgentConfigError::Value { field, problem: problem.to_owned(), fix })
 }
 
-/// A name without a slash is left to `PATH`.
+/// Resolves the command's executable relative to `base`. A name without a slash is left for the
+/// `PATH` lookup.
 fn resolve_command(base: &Path, command: &mut [String]) {
     if let Some(program) = command.first_mut().filter(|it| it.contains('/')) {
         *program = normalize(base, Path::new(program)).display().to_string();
@@ -199,7 +202,8 @@ impl NonPostgresConfig {
         match &self.driver {
             Some(it) => self.to_host_config(EngineKind::Driver, &it.data_dir, it.run_as.as_ref()),
             None => {
-                // Two programs may share their working directory, so the name stands for the data.
+                // Two programs may share a working directory, so the service and instance names
+                // take the place of a data directory.
                 let name = Path::new(self.service.as_str()).join(self.instance.as_str());
                 self.to_host_config(
                     EngineKind::Exec,

@@ -1,10 +1,12 @@
-//! Reads the variables that a host names for its server.
+//! Parses and validates the environment variables that the agent's configuration sets for the
+//! server.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// The start command of the fencer has room for so many bytes of named variables.
+/// Limit on the total size of the configured variables, so that they fit in the fencer's start
+/// command.
 const MAX_VARIABLES_BYTES: usize = 8 << 10;
 
 pub(super) fn deserialize_variables<

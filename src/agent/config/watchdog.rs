@@ -1,11 +1,12 @@
-//! The check of the table `watchdog`.
+//! Validates the table `watchdog` of the agent's configuration.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use super::{AgentConfigError, WatchdogConfig};
 
 impl WatchdogConfig {
-    /// Whether it can be fed, and resets when it is meant to. It is not opened: that would start it.
+    /// Checks that the watchdog device is writable and has the configured timeout. The device is
+    /// not opened, because that would start its timer.
     pub(super) fn check(&self) -> Result<(), AgentConfigError> {
         let value =
             |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
@@ -25,7 +26,7 @@ impl WatchdogConfig {
                 );
             }
         };
-        // A pipe is what tests have.
+        // Tests use a named pipe in place of the device.
         if !kind.file_type().is_char_device() && !kind.file_type().is_fifo() {
             let problem = format!("{} is not a device", device.display());
             return value("watchdog.device", problem, "specify the device, such as /dev/watchdog");
@@ -57,11 +58,11 @@ impl WatchdogConfig {
         Ok(())
     }
 
-    /// The timeout that the device has, where the kernel says it.
+    /// Returns the device's actual timeout, if the kernel exposes it in sysfs.
     fn device_timeout_ms(device: &std::fs::Metadata) -> Option<u64> {
         let (major, minor) = (rustix::fs::major(device.rdev()), rustix::fs::minor(device.rdev()));
         let own = format!("/sys/dev/char/{major}:{minor}/timeout");
-        // The old name, of which there is one, is that of the first device.
+        // The legacy `/dev/watchdog` (device 10:130) is an alias of the first watchdog.
         let first = (major, minor) == (10, 130);
         let first = first.then_some("/sys/class/watchdog/watchdog0/timeout");
         let text =

@@ -1,5 +1,6 @@
-//! The link between the agent's loop and the worker of cutovers (protocol.md R). The machine takes the order
-//! and halts the instance. [`work`] does the stages beside the loop.
+//! Connects the agent's main loop with the cutover worker. A cutover replaces a service's data, for
+//! a restore or a major upgrade. The state machine accepts the command and halts the instance, and
+//! [`work`] runs each phase in the background.
 
 pub(crate) mod work;
 
@@ -17,26 +18,26 @@ use tokio::sync::watch;
 
 use crate::start_error::StartError;
 
-/// What the worker needs to know.
+/// The main loop's input to the cutover worker.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct CutoverInput {
-    /// A node has spoken.
+    /// True once the agent has received an instruction from a coordinator.
     pub has_instruction: bool,
     pub order: Option<CutoverOrder>,
-    /// The builder's copy, and the delayed standby.
+    /// Address of the staged copy on the builder, which is the instance that builds the new data.
     pub builder: Option<SourceServer>,
     pub delayed: Option<SourceServer>,
-    /// The builder's own server, unless this instance is the builder.
+    /// Address of the builder's regular server. `None` if this instance is the builder.
     pub builders_server: Option<SourceServer>,
-    /// What verifications have found.
+    /// The data differences that verifications have found.
     pub differences: KnownDifferences,
-    /// The halt that is in force.
+    /// How far the instance is currently halted for the cutover.
     pub halted: HaltLevel,
-    /// What the instance's server is, if it serves or streams.
+    /// The server's role, if it is serving or streaming.
     pub serves_as: Option<ServerRunState>,
 }
 
-/// What an instruction says about the findings of verifications.
+/// Extracts the findings of data verifications from an instruction.
 pub(crate) fn differences(instruction: &Instruction) -> KnownDifferences {
     KnownDifferences {
         are_known: instruction.has_differences,
@@ -44,24 +45,25 @@ pub(crate) fn differences(instruction: &Instruction) -> KnownDifferences {
     }
 }
 
-/// What the worker has to say.
+/// The cutover worker's latest results, which the main loop reads.
 #[derive(Debug, Default)]
 pub(crate) struct CutoverWorkerOutcome {
     pub report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
-    /// The logical upgrade whose copy needs the primary no more.
+    /// The id of the logical upgrade whose staged copy no longer needs the primary.
     pub drained_upgrade: Revision,
-    /// The data directory is another one than the agent has started with.
+    /// True if the data directory has been replaced since the agent started.
     pub has_swapped: bool,
 }
 
-/// The loop's side.
+/// The main loop's handle to the cutover worker.
 pub(crate) struct CutoverHandle {
     pub input: watch::Sender<CutoverInput>,
     pub outcome: Arc<Mutex<CutoverWorkerOutcome>>,
 }
 
 impl CutoverHandle {
-    /// The worker's news. After a swap the agent must start again.
+    /// Converts the worker's latest results to an event. After a data swap it returns an error,
+    /// because the agent must restart.
     pub fn latest_event(&self) -> Result<AgentEvent, StartError> {
         let outcome = self.outcome.lock();
         match outcome.has_swapped {

@@ -1,7 +1,8 @@
-//! Does this instance's part in each stage of a cutover, and tidies up after it.
+//! The cutover worker, which does this instance's part in each phase of a restore or upgrade, and
+//! cleans up afterwards.
 //!
-//! It must never report `Stop` or `Seal` as done, and never swap, unless the loop says that the instance's
-//! server is stopped for this cutover.
+//! It never reports `Stop` or `Seal` as done, and never swaps the data, until the main loop
+//! confirms that the instance's server is stopped for this cutover.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,27 +23,28 @@ use super::{CutoverInput, CutoverWorkerOutcome};
 use crate::report::TaskReport;
 use crate::step_error::failed;
 
-/// Each report of progress is an entry of the log.
+/// Minimum interval between progress reports, because each one is a Raft log entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Between two looks at a copy that waits, and two tries of what must succeed.
+/// Interval between checks of a waiting staged copy, and between retries of work that must succeed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two looks at the disks beside a copy.
+/// Interval between checks of the free disk space while a staged copy exists.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// This time allows three lost packets in a connection's handshake.
+/// Timeout for connecting to the builder. It allows three lost packets in the TCP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The worker of one agent.
+/// Runs the phases of restores and upgrades on this instance.
 pub(crate) struct CutoverWorker {
     pub staging: Box<dyn Stager>,
     /// Measures the disks of the instance.
     pub disks: Arc<dyn ReplicationSlots>,
     pub input: watch::Receiver<CutoverInput>,
     pub reporter: CutoverReporter,
-    /// Names the last logical upgrade whose slots and publications are gone from this instance.
+    /// Path of a marker file that records the last logical upgrade whose slots and publications
+    /// were dropped on this instance.
     pub cleanup_marker_path: PathBuf,
 }
 
-/// How the worker speaks.
+/// Sends the cutover worker's results to the main loop.
 pub(crate) struct CutoverReporter {
     pub outcome: Arc<Mutex<CutoverWorkerOutcome>>,
     pub reports: mpsc::UnboundedSender<TaskReport>,
@@ -71,14 +73,15 @@ impl CutoverReporter {
             why = why.join("; "),
             "this stage of the restore or upgrade failed"
         );
-        // A message of an agent is small.
+        // Truncate the reasons, because an agent's messages must be small.
         why.truncate(30);
         why.iter_mut().for_each(|line| *line = line.chars().take(500).collect());
         self.report(order, CutoverPhaseStatus::Failed(why));
     }
 }
 
-/// What a piece of work is for. Work for anything else is dropped.
+/// Identifies the work that is currently requested. When this value changes, the worker aborts its
+/// current work.
 fn work_key(now: &CutoverInput) -> Option<(Revision, CutoverPhase, bool)> {
     let order = now.order.as_ref().filter(|order| !order.is_over || order.is_due)?;
     Some((order.id, order.stage, order.is_due))
@@ -97,7 +100,8 @@ impl CutoverWorker {
             let order = now.order.clone().filter(|_| mine.is_some());
             let is_new = std::mem::replace(&mut newest, mine.map(|it| it.0)) != mine.map(|it| it.0);
             let work = async {
-                // A staged copy that is found during a swap is the service's data.
+                // Do not clean up during a swap, because the staged copy is then the service's
+                // data.
                 if order.as_ref().is_none_or(|order| is_new && order.stage < CutoverPhase::Swap) {
                     self.remove_staged_copy().await;
                 }
@@ -129,8 +133,9 @@ impl CutoverWorker {
         }
     }
 
-    /// Event triggers that stay would record each migration, and a slot would keep WAL.
-    /// After a failover they are on another instance than the builder. Never returns.
+    /// Drops what a logical upgrade left on this instance: its event triggers would record every
+    /// migration, and its slots would retain WAL. After a failover, these may be on an instance
+    /// other than the builder. Never returns.
     async fn clean_up_logical_upgrade(&mut self) {
         loop {
             let now = self.input.borrow_and_update().clone();
@@ -164,7 +169,8 @@ impl CutoverWorker {
         }
     }
 
-    /// Never returns: a copy that waits is watched.
+    /// Runs the requested phase if it is due, and then monitors the waiting staged copy. Never
+    /// returns.
     async fn run_and_monitor(&mut self, order: &CutoverOrder, now: &CutoverInput) {
         if order.is_due {
             tracing::info!(
@@ -198,7 +204,8 @@ impl CutoverWorker {
         let last_reported_at = Mutex::new(None::<Instant>);
         let progress = |text: String| {
             let mut last_reported_at = last_reported_at.lock();
-            // Other work follows a text without figures, and may say nothing for long.
+            // Always report a text without figures, because the work that follows it may report
+            // nothing for a long time.
             if last_reported_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL)
                 || !text.contains(':')
             {
@@ -260,7 +267,8 @@ impl CutoverWorker {
     }
 }
 
-/// The plan of a physical upgrade names a broken link, which would otherwise show only after the trial.
+/// Checks that this standby can reach the builder of a physical upgrade. The plan then shows a
+/// broken link, which would otherwise be found only after the trial upgrade.
 async fn check_builder_reachable(
     order: &CutoverOrder,
     now: &CutoverInput,
@@ -284,8 +292,9 @@ async fn check_builder_reachable(
     )]))
 }
 
-/// Returns when a copy or its slots are about to fill a disk of the running instance. The plan has checked
-/// the room only once, and both grow with the service's writes.
+/// Waits until the staged copy or its slots are about to fill a disk of the running instance, and
+/// returns the error text. The plan checks the free space only once, but both grow with the
+/// service's writes.
 async fn wait_for_low_disk_space(disks: &dyn ReplicationSlots, order: &CutoverOrder) -> String {
     let has_slots = matches!(order.goal, CutoverGoal::Upgrade { .. });
     let has_copy = has_slots || matches!(order.goal, CutoverGoal::Restore { .. });
@@ -306,8 +315,8 @@ async fn wait_for_low_disk_space(disks: &dyn ReplicationSlots, order: &CutoverOr
     }
 }
 
-/// Returns only in a start of the agent that has found the new data, so that the log knows of that data
-/// first.
+/// Swaps in the new data, retrying on failure. Returns only in an agent process that started on the
+/// new data, so that the Raft log learns of that data before the swap is reported as done.
 async fn swap(staging: &mut dyn Stager, order: &CutoverOrder, voice: &CutoverReporter) {
     let mut has_failed = false;
     loop {

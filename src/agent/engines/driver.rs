@@ -1,4 +1,4 @@
-//! The steps of a database behind a driver.
+//! Executes the agent's steps for a database that is controlled through a driver program.
 
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
@@ -29,16 +29,17 @@ use crate::runtime::AgentRuntime;
 use crate::server::{ManagedServer, PeerProber};
 use crate::step_error::{StepError, failed};
 
-/// The time for a call that a fence may have to wait for.
+/// Timeout of a driver call that fencing may have to wait for.
 const QUICK_CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// After failed promotions the next one gets up to 2³ times as long, so that a slow host does not cost one
-/// candidate after the other. The deadline still ends a call that a fence waits for.
+/// The promotion timeout doubles after each failed promotion, up to this many times, so that slow
+/// hosts do not make one candidate after another fail. The fencer's deadline still ends a call that
+/// fencing waits for.
 const MAX_DOUBLINGS: u32 = 3;
-/// The time for a call that may create or save the data.
+/// Timeout of a driver call that may create or save the data.
 const DATA_CALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// The time for the start of the driver, and for applying what a standby has received.
+/// Timeout for starting the driver, and for applying the changes that a standby has received.
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The wait for the standbys in a switchover. The lease is not renewed meanwhile.
+/// How long a switchover waits for the standbys to catch up. The lease is not renewed meanwhile.
 const STANDBY_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -46,14 +47,15 @@ const PING_TIMEOUT: Duration = Duration::from_millis(200);
 struct DriverServer {
     driver: Driver,
     process: FencedProcess,
-    /// The hash of the engine's name.
+    /// A hash of the engine's name, which serves as the system identifier.
     system_id: u64,
-    /// The position whose discard the log has announced. A `follow` may fail many times.
+    /// The position for which the warning about discarded data was logged. It avoids repeated
+    /// warnings when `follow` fails many times.
     logged_discard: Arc<Mutex<Option<Position>>>,
     redundancy: Arc<RedundancyTracker>,
 }
 
-/// The machine's knowledge at the beginning of a step.
+/// A snapshot of the state machine's knowledge at the start of a step.
 struct DriverStepContext {
     lineage: Lineage,
     epoch: Epoch,
@@ -61,7 +63,8 @@ struct DriverStepContext {
     is_primary: bool,
 }
 
-/// The time for each call between a grant and the opening to clients.
+/// Returns the timeout of each driver call between the grant of the primary role and the admission
+/// of clients.
 fn promotion_timeout(failed_grant_count: u32) -> Duration {
     QUICK_CALL_TIMEOUT * (1 << failed_grant_count.min(MAX_DOUBLINGS))
 }
@@ -155,7 +158,8 @@ struct DriverPeerProber(Driver);
 #[regent_boxed::boxed]
 impl PeerProber for DriverPeerProber {
     async fn probe_address(&self, address: &str) -> Option<io::Result<()>> {
-        // The caller takes a late answer for a silent peer, so the driver's own delay must end first.
+        // The caller treats a late answer as an unreachable peer, so a slow driver must time out
+        // here first.
         let pong = tokio::time::timeout(PING_TIMEOUT * 6 / 5, self.0.ping(address, PING_TIMEOUT));
         Some(match pong.await.ok()?.ok()? {
             PingResult::Answers => Ok(()),
@@ -174,7 +178,7 @@ impl PeerProber for DriverPeerProber {
 }
 
 impl DriverStepContext {
-    /// The position of a server that must be in `state`.
+    /// Returns the server's replication position, or an error if the server is not in `state`.
     fn position(
         &self,
         seen: &DriverObservation,
@@ -210,8 +214,9 @@ impl DriverServer {
                 self.follow(known).await.map(|()| StepResult::Follows(name.clone()))
             }
             AgentStep::Promote(_) => self.promote(job, known, within).await,
-            // N9: the closing can end the driver's own session. A fence spares a candidate that fails here,
-            // and kills one that fails in its promotion.
+            // Rejecting clients can also end the driver's own session, so check the session now.
+            // Under the standby preservation rule (N9), a candidate that fails here is spared, but
+            // one that fails in its promotion is killed.
             AgentStep::ShutReaders => {
                 driver.admit(false, within).await.map_err(failed("admit"))?;
                 let seen = driver.observe(within).await.map_err(failed("observe"))?;
@@ -281,7 +286,8 @@ impl DriverServer {
         Ok(())
     }
 
-    /// N3: looks at the candidate, which must still have the position of its grant.
+    /// Checks that the candidate still has the position on which its grant was based: the promotion
+    /// position check (N3).
     async fn check_candidate(
         &self,
         known: &DriverStepContext,
@@ -298,7 +304,8 @@ impl DriverServer {
         Ok(seen)
     }
 
-    /// N3: the driver checks the position once more, in the call that promotes.
+    /// Promotes the server. The driver repeats the promotion position check (N3) within the call
+    /// that promotes.
     async fn promote(
         &self,
         job: &StepJob,
@@ -328,7 +335,8 @@ impl DriverServer {
         }
     }
 
-    /// The command of a driver that has not answered can still run later.
+    /// Handles a failed driver call. Kills the server if the call was sent but not answered,
+    /// because the command could still run later.
     async fn kill_if_unanswered(
         &self,
         call: &'static str,
@@ -346,7 +354,9 @@ impl DriverServer {
         self.process.run_common_step(&AgentStep::Kill).await
     }
 
-    /// N11: shuts clients out, and returns the end of their writes. The log judges which standby has it.
+    /// Performs the step-down sequence (N11): blocks clients, waits for the standbys, and returns
+    /// the final position. The replicated state machine decides which standby has reached that
+    /// position.
     async fn drain(&self, known: &DriverStepContext) -> Result<Position, StepError> {
         self.driver.admit(false, QUICK_CALL_TIMEOUT).await.map_err(failed("admit"))?;
         let seen = self.observe().await?;

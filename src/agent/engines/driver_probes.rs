@@ -1,5 +1,5 @@
-//! The looks at a server behind a driver, and its test writes. A driver that fails says nothing about its
-//! server, so it causes no failover.
+//! Polls a driver-managed server and runs test writes on it. A failure of the driver itself says
+//! nothing about the server, so it causes no failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::ticker::Ticker;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two looks at a server that has just started: a failover may wait for it.
+/// Poll interval for a server that has just started. It is short because a failover may be waiting.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const STARTUP_WINDOW_MS: u64 = 1_000;
 
@@ -73,7 +73,8 @@ struct DriverPoller {
 impl DriverPoller {
     async fn run(self, ticker: Ticker, poll_now: Arc<Notify>) {
         loop {
-            // This is also the heartbeat of the fencer (E1).
+            // This status request is also the fencer's heartbeat, which process containment (E1)
+            // relies on.
             let running = self.process.guard.refresh_status().await.ok().and_then(|it| it.running);
             match running {
                 Some(_) => self.poll_server().await,
@@ -89,7 +90,7 @@ impl DriverPoller {
 
     async fn poll_server(&self) {
         let (process, pid) = (&self.process, self.process.guard.postmaster_pid().await);
-        // H: the clock is read before the question.
+        // Read the clock before the query, so that the observation never appears newer than it is.
         let (ticks, began, asked) = (pid.and_then(cpu_ticks), Instant::now(), now());
         let answer = self.driver.observe(PROBE_TIMEOUT).await;
         let broken = match &answer {
@@ -122,7 +123,8 @@ impl DriverPoller {
             ServerState::Down => {
                 unanswered("the server refuses the driver's connection".to_owned(), false)
             }
-            // A server that refuses its driver may serve its clients, and the next one would refuse too.
+            // Count a server that refuses its driver as alive. It may still serve clients, and a
+            // new primary would refuse the driver too.
             ServerState::Busy if !seen.warnings.is_empty() => {
                 process.report(TaskReport::Probed(Ok(began.elapsed())))
             }
@@ -179,7 +181,8 @@ fn observation_to_core(seen: DriverObservation) -> EnginePollResult {
     }
 }
 
-/// A server that runs a long script answers nothing, but its processor time rises.
+/// Returns the CPU time of a process in clock ticks. A server that runs a long script answers
+/// nothing, but its CPU time rises.
 fn cpu_ticks(pid: i32) -> Option<u64> {
     let stat = std::fs::read_to_string(regent_engine::procfs::path(pid, "stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|it| it.parse::<u64>().ok()).sum()

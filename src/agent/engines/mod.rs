@@ -1,6 +1,8 @@
-//! Other engines than PostgreSQL (protocol.md N): a program without data, and a database behind a driver.
+//! Agents for engines other than PostgreSQL: a program without data, and a database behind a
+//! driver.
 //!
-//! Only the fencer starts and stops their servers, so no proof rests on a driver or a health check.
+//! Only the fencer starts and stops their servers, so no fencing proof depends on a driver or a
+//! health check.
 
 mod driver;
 mod driver_probes;
@@ -36,7 +38,7 @@ pub(crate) async fn run_agent(
     let server = match server {
         Ok(server) => server,
         Err(why) => {
-            // A fencer that guards a server refuses this.
+            // The fencer refuses to quit if a server is running under it.
             let _ = frame.guard.quit().await;
             return Err(StartError::Engine(why));
         }
@@ -47,7 +49,8 @@ pub(crate) async fn run_agent(
     known.is_exit_proven = crate::guard::is_stop_proven(&frame.guard.status());
     if frame.guard.is_running() {
         known.record_server_adopted();
-        // The deadline of a primary must rise before its first answer.
+        // Assume that the server is still the primary, because its deadline must be extended before
+        // it first answers.
         let book = &frame.notes.state;
         let leads =
             book.directive.as_ref().filter(|it| matches!(it.order, DesiredRole::Lead { .. }));
@@ -65,7 +68,8 @@ pub(crate) async fn run_agent(
     frame.run(server, known, tls, stop).await
 }
 
-/// The errors of a configuration that only this host shows. It starts nothing.
+/// Returns the configuration errors that can only be found on this host, such as a missing
+/// executable. Starts nothing.
 pub fn check(config: &NonPostgresConfig) -> Vec<String> {
     let of_program = config
         .program
@@ -82,7 +86,7 @@ pub fn check(config: &NonPostgresConfig) -> Vec<String> {
     let closed = config.program.as_ref().zip(user.clone().ok().flatten()).and_then(|(it, user)| {
         let log = it.log();
         let place = if log.exists() { &log } else { log.parent()? };
-        // The bit of the group may also stand for an access list.
+        // The group write bit may also represent an ACL, so treat it as possible write access.
         let is_closed = place
             .metadata()
             .is_ok_and(|it| it.uid() != user.uid.as_raw() && it.mode() & 0o022 == 0);

@@ -1,4 +1,4 @@
-//! Starts and stops a server that is not PostgreSQL, through the fencer.
+//! Starts and stops a server other than PostgreSQL, through the fencer.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,12 +19,14 @@ use crate::report::TaskReport;
 use crate::runtime::AgentRuntime;
 use crate::step_error::{StepError, failed};
 
-/// The time for an orderly stop. Under a fence the deadline comes earlier.
+/// Timeout of a clean shutdown. During fencing, the fencer's deadline comes earlier.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The variables of the agent that a server inherits. Others may hold the agent's secrets.
+/// The only environment variables that the server inherits from the agent. Others may contain the
+/// agent's secrets.
 const INHERITED_VARIABLES: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
 
-/// The whole path of a program. `regent` is this program, wherever it is installed.
+/// Returns the full path of an executable. The name `regent` resolves to the running binary,
+/// wherever it is installed.
 pub(super) fn find_executable(name: &str) -> Result<PathBuf, String> {
     let own = std::env::current_exe().ok().filter(|_| name == "regent");
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -34,7 +36,7 @@ pub(super) fn find_executable(name: &str) -> Result<PathBuf, String> {
         .ok_or_else(|| format!("{name:?} is not an executable file on this host"))
 }
 
-/// The user of the server, if it is not the agent's.
+/// Looks up the user that runs the server. `None` if the server runs as the agent's user.
 pub(super) fn server_user(host: &HostConfig) -> Result<Option<User>, String> {
     let found = |name: &String| {
         User::from_name(name).ok().flatten().ok_or(format!("run_as: there is no user {name:?}"))
@@ -42,7 +44,7 @@ pub(super) fn server_user(host: &HostConfig) -> Result<Option<User>, String> {
     host.user.as_ref().map(found).transpose()
 }
 
-/// The server's process.
+/// Starts and stops the server's process through the fencer.
 #[derive(Clone)]
 pub(super) struct FencedProcess {
     pub guard: FencerHandle,
@@ -78,17 +80,19 @@ impl FencedProcess {
         })
     }
 
-    /// No file makes such a server a primary, and the engine's name stands for its database system.
+    /// Describes the server's data for the state machine. It always counts as a standby's, because
+    /// no file makes such a server a primary. `system_id` is derived from the engine's name.
     pub fn data_state(&self, system_id: u64) -> DataDirContents {
         DataDirContents::Cluster { system_id, generation: self.disk_id, is_standby: true }
     }
 
     pub fn report(&self, report: TaskReport) {
-        // Without the loop the agent ends.
+        // Sending fails only if the main loop has ended, and then the agent is exiting.
         let _ = self.reports.send(report);
     }
 
-    /// Returns the fencer's last receipt before the start.
+    /// Starts the server. Returns the sequence number of the fencer's last fence acknowledgement
+    /// before this start.
     pub async fn start(
         &self,
         job: &StepJob,
@@ -122,19 +126,21 @@ impl FencedProcess {
         };
         let started = self.guard.start(command).await;
         if started.is_err() {
-            // The machine reads from the fencer's last answer whether the server runs all the same.
+            // Refresh the fencer's status, from which the state machine learns whether the server
+            // is running despite the error.
             let _ = self.guard.refresh_status().await;
         }
         started.map_err(failed(action))
     }
 
-    /// Sends SIGTERM, and kills all processes after `within`. Returns whether their end is proven.
+    /// Sends SIGTERM, and kills all processes after `within`. Returns true if they are proven to
+    /// have exited.
     pub async fn stop(&self, within: Duration) -> Result<bool, GuardError> {
         let mode = if within.is_zero() { StopMode::Kill } else { StopMode::Terminate };
         self.guard.stop(mode, within).await
     }
 
-    /// The steps that are the same for all such servers.
+    /// Executes the kill and restart steps, which are the same for drivers and programs.
     pub async fn run_common_step(&self, step: &AgentStep) -> Result<StepResult, StepError> {
         let within = match step {
             AgentStep::Kill => Duration::ZERO,

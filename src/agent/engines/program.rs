@@ -1,4 +1,5 @@
-//! A program without data: it runs only on the primary, and only under the fencer's deadline (N13).
+//! Manages a program without data. Under the singleton start rule (N13), the program runs only on
+//! the primary, and only while the fencer has a deadline for killing it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +24,10 @@ use crate::server::{ManagedServer, PeerProber};
 use crate::step_error::{StepError, failed};
 use crate::ticker::Ticker;
 
-/// The pause before each check of a program that has not passed one: its route waits for that.
+/// Minimum delay between health checks until the program first passes one. It is short because
+/// routing waits for that result.
 const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Without a check, a program has started when it has run for so long.
+/// Without a health check, a program counts as started once it has run for this long.
 const UNCHECKED_START_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
@@ -74,7 +76,8 @@ impl ManagedServer for SingletonProgram {
                         is_closed: true,
                     })
                 }
-                // Only routes and health pages open and close for a program.
+                // The agent cannot block a program's clients, so these steps affect only routing
+                // and the health check endpoint.
                 AgentStep::Open => Ok(StepResult::Opened(Vec::new())),
                 AgentStep::Close => Ok(StepResult::Closed),
                 step => process.run_common_step(step).await,
@@ -97,7 +100,8 @@ impl ManagedServer for SingletonProgram {
 }
 
 impl SingletonProgram {
-    /// Repeats the verdict of the checks at each beat, for each run of the program.
+    /// Reports the latest health check result at each tick, and starts the checks afresh whenever
+    /// the program restarts.
     async fn watch(self, ticker: Ticker, poll_now: Arc<Notify>) {
         let guard = &self.process.guard;
         let run = async || guard.refresh_status().await.ok()?.running.map(|it| it.since);
@@ -135,7 +139,8 @@ impl SingletonProgram {
         }
     }
 
-    /// Failures count only after the first success, because the leader bounds the time of a start.
+    /// Runs the health check repeatedly. Failures count only after the first success, because the
+    /// Raft leader limits the startup time.
     async fn check(&self, judged: impl Fn(bool)) {
         let ProgramConfig { check, check_interval_ms, check_failures, .. } = &*self.config;
         let every = Duration::from_millis(*check_interval_ms);

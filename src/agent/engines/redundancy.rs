@@ -1,8 +1,10 @@
-//! Whether the data that a standby must discard can hold a lost write (protocol.md N17).
+//! Decides whether the data that a driver-managed standby must discard could contain a lost write,
+//! for the discarded data retention rule (N17).
 //!
-//! After a restart from an append-only file a server has no position, so its data is always discarded.
-//! Usually the primary has all of that data. The agent knows this from what it did before the restart.
-//! Without that knowledge the answer is no, and the driver keeps its copy until an operator deletes it.
+//! After a restart from an append-only file, a server has no replication position, so its data is
+//! always discarded. Usually the primary has all of that data, which the agent knows from what it
+//! did before the restart. Without such knowledge, the driver keeps a copy until an operator
+//! deletes it.
 
 use std::path::{Path, PathBuf};
 
@@ -11,15 +13,17 @@ use regent_core::id::Epoch;
 use regent_core::role::Position;
 use regent_core::role::lineage::Lineage;
 
-/// In `state_dir`. It needs no fsync, because a lost or outdated epoch only keeps one more copy.
+/// Name of the file in `state_dir` that records the last followed epoch. It needs no fsync, because
+/// a lost or outdated epoch only causes one more copy to be kept.
 const FILE: &str = "followed";
 
 pub(super) struct RedundancyTracker {
     path: PathBuf,
-    /// The text of the last epoch whose primary this server has followed. Data that this primary lacks was
-    /// copied then.
+    /// The last epoch whose primary this server followed, as text. Any data that this primary lacks
+    /// was saved at that time.
     followed_epoch: Mutex<String>,
-    /// The end of this server's writes, from its resignation until its data can change again.
+    /// This server's final position as a primary. It is set from the step-down until the data can
+    /// change again.
     step_down_position: Mutex<Option<Position>>,
 }
 
@@ -30,7 +34,7 @@ impl RedundancyTracker {
         Self { path, followed_epoch, step_down_position: Mutex::default() }
     }
 
-    /// Whether the primary of `epoch`, or an earlier copy, has all data of this server.
+    /// True if the primary of `epoch`, or a copy saved earlier, has all data of this server.
     pub fn is_redundant(&self, lineage: &Lineage, epoch: Epoch) -> bool {
         *self.followed_epoch.lock() == epoch_line(epoch)
             || self
@@ -59,7 +63,8 @@ impl RedundancyTracker {
     }
 }
 
-/// The newline keeps a torn write from reading as another epoch.
+/// Formats an epoch for the file. The trailing newline keeps a torn write from being read as
+/// another epoch.
 fn epoch_line(epoch: Epoch) -> String {
     format!("{epoch}\n")
 }

@@ -1,4 +1,6 @@
-//! Finds the fencer of a former start of the agent, or launches one. It replaces only an idle fencer (E2).
+//! Attaches to the fencer of an earlier agent process, or launches a new one. Only an idle fencer
+//! is replaced, because under the agent takeover rule (E2) a lease is inherited only through a
+//! fencer that never stopped.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -21,23 +23,24 @@ use crate::pod_fencer::FencerMode;
 /// How to find or launch a fencer.
 #[derive(Clone, Debug)]
 pub struct FencerHandleOptions {
-    /// Whether the agent may launch one.
+    /// Whether the agent launches the fencer, or attaches to one in another container.
     pub mode: FencerMode,
-    /// The product's own binary.
+    /// Path of the `regent` binary.
     pub program: PathBuf,
-    /// Where it keeps socket and receipts.
+    /// The directory for the fencer's socket and fence acknowledgements.
     pub state_dir: PathBuf,
     /// The user that PostgreSQL runs as, if the agent is root.
     pub user: Option<String>,
-    /// Which start of the agent commands.
+    /// Identifies this agent process to the fencer.
     pub agent: AgentId,
-    /// The fence budget. An answer that a kill or a deadline depends on must come within it.
+    /// The time within which the fencer must answer a request that a kill or a deadline depends on.
     pub fence_budget: Duration,
-    /// What resets the machine unless the fencer feeds it (A3).
+    /// The watchdog device that resets the host unless the fencer feeds it. It backs the fencer
+    /// liveness assumption (A3).
     pub watchdog: Option<WatchdogOptions>,
 }
 
-/// How the fencer of a configuration is found or launched.
+/// Builds the options for finding or launching the fencer from the agent's configuration.
 pub(crate) fn fencer_options(
     HostConfig { config, user, .. }: &HostConfig,
     program: PathBuf,
@@ -81,7 +84,8 @@ pub(super) fn find_or_launch(
         Err(FencerClientError::Absent { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    // One that is gone may still be ending: its receipt counts only after that.
+    // Wait for the previous fencer, which may still be exiting. Its fence acknowledgement counts
+    // only after it has exited.
     match await_fencer_exit(&options.state_dir, EXIT_TIMEOUT) {
         Ok(_) | Err(regent_fencer::client::TerminationError::NoRecord) => {}
         Err(error) => return Err(GuardError::Ended(error.to_string())),
@@ -127,12 +131,13 @@ pub(super) fn warn_of_differences(status: &FencerStatus, pid: i32, options: &Fen
     }
 }
 
-/// Of a release without one, or the kernel refused it the timer.
+/// True if the fencer has no kernel timer, because its release predates that feature or the kernel
+/// refused the timer.
 fn lacks_kernel_timer(status: &FencerStatus) -> bool {
     status.protection == Containment::Namespace && status.kernel.is_none()
 }
 
-/// Whether a running fencer is another one than this agent would launch.
+/// True if the running fencer differs from the one that this agent would launch.
 pub(super) fn is_outdated_fencer(
     status: &FencerStatus,
     pid: i32,
@@ -144,12 +149,12 @@ pub(super) fn is_outdated_fencer(
         || has_other_user(pid, options)
 }
 
-/// What the fencer was told on its command line; the one that runs may be older than the configuration.
+/// Parses the running fencer's command line, which may predate the current configuration.
 fn options_of(pid: i32) -> Option<FencerOptions> {
     let words = std::fs::read(regent_engine::procfs::path(pid, "cmdline")).ok()?;
     let words = words.split(|byte| *byte == 0).filter(|word| !word.is_empty());
     let words = words.map(|word| OsString::from_vec(word.to_vec()));
-    // The program and the verb come first.
+    // Skip the binary and the subcommand.
     FencerOptions::parse(words.skip(2)).ok()
 }
 

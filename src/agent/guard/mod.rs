@@ -1,8 +1,8 @@
-//! The agent's hold on its fencer: a thread that asks it, one that hears it, and the end of the
-//! namespace when it does not answer any more (protocol.md E1, E2).
+//! The agent's handle to its fencer, the process that kills the server when the lease expires.
 //!
-//! The fencer's client blocks, so it has a thread of its own. Callers wait for its answer with a
-//! bound.
+//! The fencer's client blocks, so one thread sends the requests and another receives events. If the
+//! fencer stops answering, the agent kills it together with its PID namespace. See the process
+//! containment (E1) and agent takeover (E2) rules.
 
 mod launch;
 
@@ -31,67 +31,70 @@ use crate::fencer_timeout::FencerRequestTracker;
 use crate::pod_fencer::{self, FencerMode, PidNamespace};
 use crate::stop_monitor::StopMonitor;
 
-/// How long the end of everything may take to be seen before it is reported as not seen.
+/// How long to wait for the fencer and the server to exit before reporting that their exit was not
+/// observed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause of the listening thread between two looks whether it is still wanted.
+/// How often the event thread checks whether the agent is still listening.
 const EVENT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why the fencer did not do what was asked.
+/// The reason why a request to the fencer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
-    /// The fencer said no, or is not there.
+    /// The fencer refused the request, or is not running.
     #[error(transparent)]
     Client(#[from] FencerClientError),
-    /// It did not answer and everything was ended.
+    /// The fencer did not answer, so the agent killed it and the server.
     #[error(
         "Regent's watchdog process (the fencer) did not answer, so the agent sent SIGKILL to it \
          and the server: {0}"
     )]
     Ended(String),
-    /// It took a first deadline, and the kernel does not hold one behind it yet (A3).
+    /// The fencer accepted a first deadline, but the kernel timer that backs it is not set yet. See
+    /// the fencer liveness assumption (A3).
     #[error(
         "the kernel's timer that kills the server when its lease expires is not set yet, because \
          the parent of Regent's watchdog process (the fencer) is suspended or gets no CPU time"
     )]
     NotKept,
-    /// The fencer's container does not run, or waits for an earlier pod.
+    /// The fencer's container is not running, or is waiting for an earlier pod.
     #[error(
         "no container of this pod is running Regent's watchdog process (the fencer); see the log \
          of PostgreSQL's container"
     )]
     NoContainer(#[source] FencerClientError),
-    /// The thread that asks it is gone: the agent ends.
+    /// The request thread has exited, because the agent is shutting down.
     #[error("the agent is shutting down")]
     Gone,
 }
 
 type FencerJob = Box<dyn FnOnce(&mut FencerClient) + Send>;
 
-/// Pause between two looks at a stop that is under way.
+/// Poll interval while the server is stopping.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// A stop is over this long after everything was to be killed, or the fencer does not work.
+/// If the server has not stopped this long after the kill was due, the fencer counts as broken.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The postmaster by its pid inside and its start, and its pid on the host.
+/// A cached pid lookup: the postmaster's pid inside the fencer's namespace and its start time,
+/// mapped to its pid on the host.
 type CachedPostmasterPid = ((i32, ClockReading), Option<i32>);
 
-/// What the fencer says without being asked.
+/// An event that the fencer sends without being asked.
 #[derive(Clone, Debug)]
 pub enum FencerNotification {
     /// No process of the server is left.
     Stopped(ServerEnd),
-    /// The postmaster itself is gone, and not in order; what it left is being ended.
+    /// The postmaster has exited abnormally, and its remaining processes are being killed.
     Crashed {
-        /// When that was seen.
+        /// When the fencer observed the exit.
         at: ClockReading,
     },
-    /// The fencer's container was told to stop, and waits for the agent.
+    /// The fencer's container was asked to stop, and is waiting for the agent.
     ContainerStops,
-    /// The fencer itself is gone.
+    /// The fencer itself has exited.
     Lost,
 }
 
-/// A running fencer.
+/// A cloneable handle to the running fencer.
 #[derive(Clone)]
 pub struct FencerHandle {
     jobs: channel::Sender<FencerJob>,
@@ -106,10 +109,10 @@ pub struct FencerHandle {
 }
 
 impl FencerHandle {
-    /// Finds the fencer that a former start of the agent left, or launches one.
+    /// Attaches to the fencer that an earlier agent process left running, or launches a new one.
     ///
     /// # Errors
-    /// The client's, when it is neither there nor can be launched.
+    /// No fencer is running, and none can be launched.
     pub fn open(
         options: &FencerHandleOptions,
         news: mpsc::UnboundedSender<FencerNotification>,
@@ -128,7 +131,8 @@ impl FencerHandle {
         let fence_timings = FenceTimings::open(&options.state_dir, options.fence_budget);
         let watchdog = watchdog_of(pid);
         warn_of_differences(&status.lock(), pid, options);
-        // An idle one that is still here cannot be replaced. Another attempt would repeat for ever.
+        // If an outdated fencer is idle and still here, replacing it has just failed. Marking it as
+        // outdated would restart the agent forever.
         let is_outdated = options.mode == FencerMode::Launch && {
             let status = status.lock();
             status.phase != FencerPhase::Idle && is_outdated_fencer(&status, pid, options)
@@ -174,7 +178,8 @@ impl FencerHandle {
         let status = Arc::clone(&self.status);
         let job = move |fencer: &mut FencerClient| {
             let answer = match ask(fencer) {
-                // No heartbeat: what it guards must not outlive that (E1).
+                // The fencer is unresponsive. Kill it and the server, which must not run
+                // unsupervised under process containment (E1).
                 Err(FencerClientError::Silent(_)) => Err(kill_unresponsive_fencer(fencer)),
                 other => other.map_err(GuardError::from),
             };
@@ -187,7 +192,8 @@ impl FencerHandle {
         rx.await.map_err(|_| GuardError::Gone)?
     }
 
-    /// The deadline before a promotion. Nothing may be promoted after an error.
+    /// Sets the fencer's deadline before a promotion. After an error, the server must not be
+    /// promoted.
     ///
     /// # Errors
     /// [`GuardError`].
@@ -199,8 +205,8 @@ impl FencerHandle {
         }
     }
 
-    /// A later deadline, without waiting for the answer. What is posted is done in the order of the
-    /// calls: a deadline never overtakes a disarming that came before it, nor the other way round.
+    /// Queues a later deadline without waiting for the answer. Queued requests run in call order,
+    /// so setting and clearing the deadline never overtake each other.
     pub fn queue_deadline(&self, arm: FencerDeadline) {
         let pending = self.request_tracker.track_deadline(arm.until);
         self.queue_request("extend its deadline", move |fencer| {
@@ -209,7 +215,8 @@ impl FencerHandle {
         });
     }
 
-    /// No deadline: clients are shut out. Posted, as [`Self::post_arm`].
+    /// Clears the deadline, once clients are locked out. The request is queued, as in
+    /// [`Self::queue_deadline`].
     pub fn disarm(&self) {
         self.queue_request("clear its deadline", |fencer| {
             let pause = fencer.status()?.lease.pause;
@@ -217,7 +224,8 @@ impl FencerHandle {
         });
     }
 
-    /// No deadline while people keep Regent's hands off (E5). Posted, as [`Self::post_arm`].
+    /// Clears the deadline for a maintenance pause (E5). The request is queued, as in
+    /// [`Self::queue_deadline`].
     pub fn disarm_for_pause(&self, pause: Revision) {
         self.queue_request("clear its deadline", move |fencer| fencer.disarm(pause).map(drop));
     }
@@ -231,7 +239,8 @@ impl FencerHandle {
         let job = move |fencer: &mut FencerClient| {
             match ask(fencer) {
                 Ok(()) => {}
-                // No heartbeat: what it guards must not outlive that (E1).
+                // The fencer is unresponsive. Kill it and the server, which must not run
+                // unsupervised under process containment (E1).
                 Err(FencerClientError::Silent(_)) => drop(kill_unresponsive_fencer(fencer)),
                 Err(error) => tracing::warn!(%error, "the fencer did not {what}"),
             }
@@ -239,11 +248,11 @@ impl FencerHandle {
                 *status.lock() = seen.clone();
             }
         };
-        // Without the thread there is no agent any more.
+        // Sending fails only if the request thread has exited, and then the agent is exiting too.
         let _ = self.jobs.send(Box::new(job));
     }
 
-    /// Asks whether it is there: the heartbeat.
+    /// Fetches the fencer's current status. This request also serves as the heartbeat.
     ///
     /// # Errors
     /// [`GuardError`].
@@ -251,8 +260,8 @@ impl FencerHandle {
         self.request(FencerClient::status).await
     }
 
-    /// Starts the program. The last receipt is acknowledged, and its number given back: an end with
-    /// a higher one is that of this run.
+    /// Starts the server. Confirms the fencer's last fence acknowledgement and returns its sequence
+    /// number, so a higher number later means that this run has ended.
     ///
     /// # Errors
     /// [`GuardError`].
@@ -268,8 +277,8 @@ impl FencerHandle {
         .await
     }
 
-    /// Stops it, and ends what is left after `kill_after`. Returns when nothing runs, with whether
-    /// that is proven.
+    /// Stops the server, and kills its remaining processes after `kill_after`. Returns once nothing
+    /// runs, with true if that is proven.
     ///
     /// # Errors
     /// [`GuardError`].
@@ -280,16 +289,18 @@ impl FencerHandle {
         let first = self.refresh_status().await?;
         let before = sequence(&first);
         match self.request(move |fencer| fencer.request_stop(mode, kill_after)).await {
-            // Nothing runs. The last receipt tells how everything ended; without one, the end is
-            // not proven.
+            // Nothing is running. Only the fencer's last fence acknowledgement can prove that all
+            // processes have exited.
             Err(GuardError::Client(FencerClientError::Refused(FencerRefusal::NotRunning))) => {
                 return Ok(is_stop_proven(&self.refresh_status().await?));
             }
             other => drop(other?),
         }
-        // From here on the fencer may wait for the disk, which has to take its receipt.
+        // From here on the fencer may be slow, because it must write its fence acknowledgement to
+        // disk.
         drop(urgent);
-        // In small questions: deadlines and signals must get through however long it takes.
+        // Poll with short requests, so that deadlines and signals get through however long the stop
+        // takes.
         let within = kill_after + KILL_TIMEOUT;
         let until = Instant::now() + within;
         loop {
@@ -311,7 +322,7 @@ impl FencerHandle {
         }
     }
 
-    /// Ends the fencer, under which nothing runs.
+    /// Makes the fencer exit. No server may be running under it.
     ///
     /// # Errors
     /// [`GuardError`].
@@ -319,7 +330,7 @@ impl FencerHandle {
         self.request(FencerClient::quit).await
     }
 
-    /// A signal to the postmaster or one of its processes.
+    /// Sends a signal to the postmaster or one of its children.
     ///
     /// # Errors
     /// [`GuardError`].
@@ -331,8 +342,8 @@ impl FencerHandle {
         self.request(move |fencer| fencer.signal(target, notice).map(drop)).await
     }
 
-    /// The postmaster's pid in [`Self::namespace`]. Looked for once: that reads all of `/proc`, and
-    /// reloads and deadlines wait behind it.
+    /// Returns the postmaster's pid in [`Self::namespace`]. The result is cached, because the
+    /// lookup scans all of `/proc` and delays queued reloads and deadlines.
     pub async fn postmaster_pid(&self) -> Option<i32> {
         let running = self.status.lock().running?;
         let which = (running.pid, running.since);
@@ -348,7 +359,7 @@ impl FencerHandle {
         found
     }
 
-    /// What it said last.
+    /// Returns the fencer's last reported status, without sending a request.
     pub fn status(&self) -> FencerStatus {
         self.status.lock().clone()
     }
@@ -358,28 +369,28 @@ impl FencerHandle {
         self.namespace.clone()
     }
 
-    /// Its pid in [`Self::namespace`].
+    /// Returns the fencer's pid in [`Self::namespace`].
     pub fn pid(&self) -> i32 {
         self.pid
     }
 
-    /// Release and commit of its program; empty before release 0.3.0.
+    /// Returns the release and commit of the fencer's binary. Empty before release 0.3.0.
     pub fn version(&self) -> String {
         self.status.lock().version.clone()
     }
 
-    /// Whether a start of the agent would replace it now: it guards nothing, and is not what this agent
-    /// would launch.
+    /// True if restarting the agent would replace the fencer now, because the fencer is outdated
+    /// and runs no server.
     pub fn can_be_replaced(&self) -> bool {
         self.is_outdated && !self.is_running()
     }
 
-    /// The watchdog that it feeds.
+    /// Returns the watchdog device that the fencer feeds, if any.
     pub fn watchdog(&self) -> Option<&WatchdogOptions> {
         self.watchdog.as_ref()
     }
 
-    /// Its last answer, for the agent's machine.
+    /// Returns the fencer's last reported status and timings, for the agent's state machine.
     pub fn facts(&self) -> FencerFacts {
         let facts = self.status.lock().to_fencer_facts();
         let guard = FencerSummary {
@@ -391,7 +402,7 @@ impl FencerHandle {
         FencerFacts { is_slow: self.fence_timings.has_exceeded_budget(), guard, ..facts }
     }
 
-    /// Whether anything runs under it, as far as it said last.
+    /// True if a server is running under the fencer, according to its last reported status.
     pub fn is_running(&self) -> bool {
         !matches!(self.status.lock().phase, FencerPhase::Idle)
     }
@@ -449,12 +460,13 @@ fn spawn_event_thread(
     )
 }
 
-/// Whether the last end is proven: the receipt's word, if it is of this boot of this machine.
+/// True if the fencer's last fence acknowledgement proves that the server has stopped. It counts
+/// only if it comes from the current boot of this host.
 pub fn is_stop_proven(status: &FencerStatus) -> bool {
     status.receipt.as_ref().is_some_and(|receipt| receipt.proves_termination(&status.boot_id))
 }
 
-/// What a receipt means for the agent.
+/// Converts the fencer's fence acknowledgement to a notification that the server has stopped.
 fn stopped_notification(receipt: &StopRecord) -> FencerNotification {
     FencerNotification::Stopped(ServerEnd {
         is_proven: receipt.proof == TerminationProof::Namespace,

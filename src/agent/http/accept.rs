@@ -1,9 +1,10 @@
-//! One port, three protocols. A connection that begins with a small letter speaks agent-check. The
-//! methods of HTTP are in capital letters, and a TLS handshake begins with no letter.
+//! Accepts connections on the health check port, and detects the protocol from the first byte.
+//! Agent-check begins with a lowercase letter, HTTP with an uppercase letter, and a TLS handshake
+//! with neither.
 //!
-//! All connections share one [`Room`], where the newest one always gets a seat. A load balancer
-//! that gets no answer takes the instance out of its routes, so silent connections must never be in
-//! its way.
+//! All connections share one limit ([`ConnectionLimiter`]), under which the newest connection
+//! always gets a slot. Silent connections must never block a load balancer, because it removes an
+//! instance that does not answer.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,17 +24,19 @@ use tokio::time::{Instant, Sleep};
 
 use super::{SharedPage, check};
 
-/// Connections at once: each load balancer keeps one, or makes one for each check.
+/// Maximum number of concurrent connections. Each load balancer keeps one open, or opens one per
+/// check.
 const MAX_CONNECTIONS: usize = 512;
 /// A connection that sends nothing for this long is closed.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A whole agent-check takes no longer.
+/// Timeout of a whole agent-check exchange.
 const AGENT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Balancers connect again without noticing; what sends nothing is dropped by then.
+/// Every connection is closed after this time, which removes idle ones. Load balancers reconnect
+/// transparently.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
-/// How often a lasting trouble is logged.
+/// Interval between log lines about a persistent accept error.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Longest line of an agent-check: a side, and the name of a partition.
+/// Maximum length of an agent-check request: `read` or `write`, and a partition name.
 const MAX_LINE_BYTES: u64 = 16 + regent_core::limits::MAX_NAME_BYTES as u64;
 
 /// The first byte of a TLS handshake.
@@ -43,13 +46,13 @@ const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
-/// The connections that speak HTTP.
+/// A listener for axum that yields only the connections that speak HTTP or HTTPS.
 pub struct HttpConnections {
     http: mpsc::Receiver<(Box<dyn Duplex>, SocketAddr)>,
     address: SocketAddr,
 }
 
-/// A connection with its seat among the others and its longest life.
+/// A TCP stream whose reads fail once it reaches its maximum age or loses its connection slot.
 struct LimitedStream {
     stream: TcpStream,
     expiry: Pin<Box<Sleep>>,
@@ -57,10 +60,10 @@ struct LimitedStream {
 }
 
 impl HttpConnections {
-    /// Accepts from `listener` from now on, and answers agent-checks from `page`.
+    /// Starts accepting connections from `listener`, and answers agent-checks from `page`.
     ///
     /// # Errors
-    /// The listener's.
+    /// The listener's local address cannot be read.
     pub fn new(
         listener: TcpListener,
         page: SharedPage,
@@ -85,10 +88,11 @@ async fn accept_forever(
     while !http.is_closed() {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
-            // One at a time is answered even where other programs have taken all files.
+            // Free the spare file descriptor, so that one connection at a time is served even when
+            // no others are left.
             Err(error) if is_local_resource_error(&error) && spare.take().is_some() => continue,
             Err(error) => {
-                // Out of file descriptors, mostly: going on at once would spin.
+                // The usual cause is a lack of file descriptors. Retrying immediately would spin.
                 if quiet_until.is_none_or(|at| Instant::now() >= at) {
                     tracing::warn!(
                         %error,
@@ -125,7 +129,7 @@ async fn accept_forever(
                 },
                 None => Box::new(stream),
             };
-            // This fails only when the agent ends: nothing takes connections any more.
+            // Sending fails only when the agent is exiting.
             let _ = http.send((stream, from)).await;
         });
     }
@@ -135,11 +139,11 @@ async fn answer_agent_check(stream: TcpStream, page: &SharedPage) -> io::Result<
     let mut reader = BufReader::new(stream.take(MAX_LINE_BYTES));
     let mut line = String::new();
     reader.read_line(&mut line).await?;
-    // An unknown question gets no answer. The load balancer then changes nothing.
+    // An unknown request gets no answer, so the load balancer changes nothing.
     let (side, partition) =
         line.trim().split_once(' ').map_or((&*line, None), |(side, it)| (side, Some(it)));
     let Some(side) = check::TrafficKind::parse(side) else { return Ok(()) };
-    // Read last: what is said is true when it is sent.
+    // Read the status last, so that the answer is still true when it is sent.
     let mut stream = reader.into_inner().into_inner();
     let now = page.lock().partition_status_at(regent_fencer::clock::now(), partition);
     stream.write_all(check::response_line(side, &now).as_bytes()).await?;
@@ -181,7 +185,7 @@ impl AsyncWrite for LimitedStream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        // A client that reads nothing must go, too.
+        // A client that never reads must also give up its slot.
         if self.slot.poll_evicted(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

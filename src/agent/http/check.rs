@@ -1,29 +1,30 @@
-//! HAProxy's agent-check. HAProxy connects and says which side it asks for (`agent-send`). The
-//! agent answers with one line and closes the connection.
+//! HAProxy's agent-check protocol. HAProxy connects and sends `write` or `read` (configured with
+//! `agent-send`). The agent answers with one line and closes the connection.
 //!
-//! The grammar has traps:
+//! The protocol has these pitfalls:
 //!
-//! - `#` begins a description only as a word of its own.
-//! - HAProxy does not read a line without an end.
-//! - `ready` would undo what an operator set by hand, so the agent never says it.
-//! - If the agent does not answer, HAProxy changes nothing. So `agent-check` also needs `check`.
+//! - `#` begins a description only at the start of a separate word.
+//! - HAProxy ignores a line without a newline.
+//! - `ready` would undo a state that an operator set manually, so the agent never sends it.
+//! - If the agent does not answer, HAProxy changes nothing, so `agent-check` must be combined with
+//!   `check`.
 
 use regent_core::route::fitness::{MAX_READ_LAG_BYTES, ReadFitness};
 use regent_core::spec::ReadWeights;
 
 use crate::status::PublishedStatus;
 
-/// Which side of the routes is asked for.
+/// The kind of traffic that an agent-check asks about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrafficKind {
-    /// Whether the instance takes writes.
+    /// Asks whether the instance accepts writes.
     Write,
-    /// Whether the instance takes reads.
+    /// Asks whether the instance accepts reads.
     Read,
 }
 
 impl TrafficKind {
-    /// From the line that HAProxy was told to send.
+    /// Parses the line that HAProxy sends. Returns `None` for anything but `write` or `read`.
     pub fn parse(line: &str) -> Option<Self> {
         match line.trim() {
             "write" => Some(Self::Write),
@@ -33,13 +34,14 @@ impl TrafficKind {
     }
 }
 
-/// The line that is answered.
+/// Returns the response line for an agent-check.
 pub fn response_line(side: TrafficKind, now: &PublishedStatus) -> String {
     let (role, epoch) = (now.run, &now.epoch);
     match side {
         TrafficKind::Write if now.open && role == "primary" => "up 100%\n".to_owned(),
         TrafficKind::Write => format!("down #{role}, takes no writes, epoch={epoch}\n"),
-        // No new sessions; those that are there stay, for a burst of writes is soon over.
+        // Weight 0 stops new sessions but keeps existing ones, because the burst of writes behind
+        // the lag usually ends soon.
         TrafficKind::Read if now.takes_reads && now.lag_bytes > MAX_READ_LAG_BYTES => {
             "up 0%\n".to_owned()
         }

@@ -1,4 +1,4 @@
-//! The page of metrics of one instance.
+//! The Prometheus metrics that the agent serves for its instance.
 
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::family::Family;
@@ -13,7 +13,7 @@ use crate::status::{PublishedStatus, StatusPage};
 
 type LabelledGauge = Family<Vec<(&'static str, String)>, Gauge>;
 
-/// In the text format that every scraper reads.
+/// Renders the instance's metrics in the Prometheus text format.
 pub fn render(
     service: &str,
     now: &PublishedStatus,
@@ -87,7 +87,8 @@ pub fn render(
     encode(&registry)
 }
 
-/// The metrics of the agent's own process.
+/// Renders the metrics about idle polling, the CA bundle, the PostgreSQL version and the applied
+/// catalog.
 pub fn render_agent_info(page: &StatusPage) -> String {
     let mut registry = Registry::default();
     let mut say = |name: &str, help: &str, label, value: i64| {
@@ -124,8 +125,9 @@ fn encode(registry: &Registry) -> String {
     text
 }
 
-/// What replaces a metric of [`text`]. The label `service` needs a new name: under the old one it
-/// would change the series that alerts read.
+/// Returns the new metric that replaces a deprecated metric of [`text`]. The label `service` is
+/// added only under the new name, because it would otherwise change series that existing alerts
+/// read.
 pub fn successor(service: &str, old: &str) -> Option<MetricReplacement> {
     let stem = old.strip_prefix("regent_agent_").filter(|stem| !stem.ends_with("_info"))?;
     Some(MetricReplacement {
@@ -139,7 +141,8 @@ fn role_info(service: &str, now: &PublishedStatus) -> LabelledGauge {
     let labels = [
         ("instance", now.instance.as_str()),
         ("service", service),
-        // Prometheus renames the label `instance`, which is its own.
+        // Repeat the name as `member`, because Prometheus renames the label `instance`, which it
+        // uses itself.
         ("member", &now.instance),
         ("role", now.run),
         ("epoch", &now.epoch),

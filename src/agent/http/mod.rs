@@ -1,7 +1,8 @@
-//! The port for health checks of load balancers: the paths that Patroni's users know, HAProxy's
-//! agent-check on the same port, and the metrics of this one instance.
+//! The agent's health check port for load balancers. It serves Patroni-compatible HTTP paths,
+//! HAProxy's agent-check protocol, and the metrics of this instance.
 //!
-//! - [`accept`] tells the protocols apart and bounds connections; [`check`] is agent-check.
+//! [`accept`] detects the protocol and limits the connections, and [`check`] implements
+//! agent-check.
 
 mod accept;
 mod check;
@@ -29,22 +30,23 @@ use crate::status::{PublishedStatus, StatusPage};
 
 type SharedPage = Arc<Mutex<StatusPage>>;
 
-/// What a check asks for beside the path.
+/// The query parameters of a health check request.
 #[derive(Deserialize)]
 struct HealthCheckParams {
-    /// Most bytes that its replay may be behind the primary: a number, or with a unit as PostgreSQL
-    /// writes it (`16MB`).
+    /// Maximum replay lag, in bytes or with a PostgreSQL unit such as `16MB`.
     #[serde(default, deserialize_with = "deserialize_bytes")]
     lag: Option<u64>,
-    /// The partition of a pair that the client writes or reads.
+    /// The partition of an active-active pair that the client wants to write or read.
     partition: Option<String>,
-    /// `tag_zone=a`, as Patroni has it: the instance must have this tag with this value.
+    /// All other parameters. As in Patroni, `tag_zone=a` requires the instance to have the tag
+    /// `zone` with the value `a`.
     #[serde(flatten)]
     others: BTreeMap<String, String>,
 }
 
 impl HealthCheckParams {
-    /// Whether the instance has every tag that is asked for. Other words mean nothing.
+    /// True if the instance has every requested tag. Parameters without the prefix `tag_` are
+    /// ignored.
     fn matches_tags(&self, roster: &Roster) -> bool {
         let tags =
             self.others.iter().filter_map(|(key, value)| Some((key.strip_prefix("tag_")?, value)));
@@ -74,10 +76,10 @@ fn parse_bytes(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// Serves until the agent ends.
+/// Serves the health check port until the agent exits.
 ///
 /// # Errors
-/// The listener's.
+/// An I/O error of the listener.
 pub async fn serve(
     listener: TcpListener,
     shared: SharedPage,
@@ -89,7 +91,8 @@ pub async fn serve(
     axum::serve(accept::HttpConnections::new(listener, shared, tls)?, app).await
 }
 
-/// HAProxy asks with OPTIONS unless told otherwise.
+/// Builds a route that answers 200 if `yes` and the requested tags match, and 503 otherwise. It
+/// also accepts OPTIONS, which is HAProxy's default method.
 fn health_check_route(
     yes: fn(&PublishedStatus, &HealthCheckParams) -> bool,
 ) -> MethodRouter<SharedPage> {
@@ -101,7 +104,7 @@ fn health_check_route(
             true => StatusCode::OK,
             false => StatusCode::SERVICE_UNAVAILABLE,
         };
-        // Where a field of Patroni has the name of one of Regent, the latter stands.
+        // If a Patroni field and a Regent field have the same name, Regent's value wins.
         let mut body = patroni::instance_json(&page, &now);
         if let (Some(body), Ok(Value::Object(own))) =
             (body.as_object_mut(), serde_json::to_value(now))
@@ -121,12 +124,14 @@ fn is_readable(now: &PublishedStatus, params: &HealthCheckParams) -> bool {
     now.takes_reads && params.lag.is_none_or(|most| now.lag_bytes <= most)
 }
 
-/// The weight 0 is Patroni's `noloadbalance`.
+/// True if reads should be balanced to this standby. A read weight of 0 corresponds to Patroni's
+/// `noloadbalance`.
 fn is_replica(now: &PublishedStatus, params: &HealthCheckParams) -> bool {
     is_readable(now, params) && now.read_weight != Some(0)
 }
 
-/// A word means what it means to Patroni; what Regent has no like of is not there.
+/// Builds the health check routes. Each path means the same as in Patroni, and paths without a
+/// Regent equivalent are omitted.
 fn health_routes(shared: SharedPage, has_patroni_metrics: bool) -> Router {
     let mut app = Router::new();
     for path in ["/", "/primary", "/master", "/leader", "/read-write"] {
@@ -135,7 +140,7 @@ fn health_routes(shared: SharedPage, has_patroni_metrics: bool) -> Router {
     for path in ["/replica", "/standby"] {
         app = app.route(path, health_check_route(is_replica));
     }
-    // Sync sets are quorums: a commit waits for some of their members.
+    // These paths are equivalent, because Regent's synchronous standbys always form a quorum.
     for path in ["/sync", "/synchronous", "/quorum"] {
         app = app
             .route(path, health_check_route(|now, params| is_replica(now, params) && now.is_sync));
@@ -144,7 +149,8 @@ fn health_routes(shared: SharedPage, has_patroni_metrics: bool) -> Router {
         app = app
             .route(path, health_check_route(|now, params| is_replica(now, params) && !now.is_sync));
     }
-    // Each instance of a service that follows an outside primary streams from there, and none leads.
+    // Regent has no standby leader: every instance of a service that follows an external primary
+    // streams directly from it.
     for path in ["/standby-leader", "/standby_leader"] {
         app = app.route(path, health_check_route(|_, _| false));
     }

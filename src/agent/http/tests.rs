@@ -1,4 +1,4 @@
-//! The port for health checks over real connections.
+//! Tests the agent's health check port over real connections.
 #![allow(clippy::unwrap_used)]
 use regent_core::agent::PrimaryValidity;
 use regent_core::id::PartitionName;

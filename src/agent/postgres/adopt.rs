@@ -1,8 +1,9 @@
-//! `regent agent adopt`: a PostgreSQL that Regent did not set up becomes an instance of a service.
+//! `regent agent adopt`: turns a PostgreSQL server that Regent did not set up into an instance of a
+//! service.
 //!
-//! It must never take the directory while an agent, or another program that starts servers, works on
-//! it. It must never stop a server before everything else was found in order: clients are
-//! interrupted from that stop until the first grant.
+//! It refuses to adopt a data directory while an agent, or another program that starts servers, is
+//! using it. It stops the server only after all checks have passed, because clients are interrupted
+//! from that stop until Regent grants the primary role.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,75 +18,75 @@ use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::declared::{self, DeclarationStatus};
 
-/// Programs that would start what Regent stopped, by the names of their processes.
+/// Process names of other cluster managers, which would restart a server that Regent has stopped.
 const OTHER_MANAGERS: [&str; 4] = ["patroni", "repmgrd", "pg_autoctl", "stolon-keeper"];
-/// Where units are, and where they are masked.
+/// The directories in which systemd units are installed or masked.
 const SYSTEMD_UNIT_DIRS: [&str; 3] =
     ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
-/// Between two looks whether a server has stopped.
+/// Interval between checks whether the server has stopped.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What the operator wants.
+/// The options of `regent agent adopt`.
 #[derive(Clone, Debug)]
 pub struct AdoptOptions {
-    /// What the engine is told.
+    /// The operator's choices that are passed to the engine.
     pub choices: AdoptChoices,
-    /// Do it; else only say what would be done.
+    /// If false, only report what would be done.
     pub apply: bool,
-    /// Only what a primary that runs can be given without an interruption: roles, and the passfile that
-    /// its standbys' adoption needs.
+    /// Only prepare a running primary, without interrupting it: create the roles, and the passfile
+    /// that adopting its standbys requires.
     pub prepare: bool,
-    /// A running server may be stopped, and its clients with it.
+    /// Allow stopping a running server, which disconnects its clients.
     pub interrupt: bool,
-    /// How long an orderly stop may take.
+    /// Timeout of the clean shutdown.
     pub stop_timeout: Duration,
 }
 
-/// What was found, and what was done.
+/// The result of `regent agent adopt`: what was found, and what was done.
 #[derive(Clone, Debug)]
 pub struct Adoption {
-    /// The cluster before.
+    /// The state of the PostgreSQL cluster before the adoption.
     pub inventory: AdoptionReport,
-    /// It is Regent's now.
+    /// True if Regent now manages the data directory.
     pub done: bool,
-    /// It has what its standbys need to be adopted before it.
+    /// True if the server is prepared, so that its standbys can be adopted before it.
     pub prepared: bool,
-    /// Since when no client could write; of a server that ran.
+    /// How long clients have been unable to write. `None` if the adoption stopped no server.
     pub stopped_for: Option<Duration>,
 }
 
-/// Why nothing was adopted.
+/// The reason why an adoption failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
-    /// Files or programs.
+    /// A problem with PostgreSQL's files or binaries.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Roles, settings.
+    /// Creating the roles or writing the settings failed.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
-    /// The server could not be told to stop.
+    /// The stop signal could not be sent to the server.
     #[error("cannot stop the server, process {pid}")]
     Signal {
-        /// Its first process.
+        /// The pid of the postmaster.
         pid: i32,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// It did not stop.
+    /// The server did not stop in time.
     #[error("the server (process {pid}) is still running {within:?} after it was told to stop")]
     Runs {
-        /// Its first process.
+        /// The pid of the postmaster.
         pid: i32,
-        /// The limit.
+        /// The timeout that was exceeded.
         within: Duration,
     },
 }
 
-/// Looks, and where that is wanted and nothing speaks against it, adopts.
+/// Inspects the server, and adopts it if `options.apply` is set and no obstacle was found.
 ///
 /// # Errors
-/// [`AdoptError`]; a server that was stopped lies there stopped, and the adoption can be repeated.
+/// [`AdoptError`]. A server that was already stopped stays stopped, and the adoption can be
+/// repeated.
 pub async fn adopt(
     config: &AgentConfig,
     tls: Arc<Tls>,
@@ -100,7 +101,8 @@ pub async fn adopt(
         declared::fetch_declaration(config, tls).await,
         is_standby,
     ));
-    // A preparation stops nothing, so the old manager may go on answering health checks.
+    // `--prepare` stops nothing, so the old cluster manager may keep running and answering health
+    // checks.
     if !options.prepare {
         inventory.obstacles.extend(other_server_starters(
             config,
@@ -154,12 +156,13 @@ pub async fn adopt(
     Ok(Adoption { inventory, done: true, prepared: true, stopped_for })
 }
 
-/// A fast stop: clients are sent away, what they were doing is rolled back, standbys get everything.
+/// Performs a fast shutdown: clients are disconnected, their transactions roll back, and standbys
+/// receive all WAL.
 async fn stop(running: &RunningServer, within: Duration) -> Result<(), AdoptError> {
     let pid = running.pid;
     let failed = |source: rustix::io::Errno| AdoptError::Signal { pid, source: source.into() };
     let Some(of) = Pid::from_raw(pid) else { return Ok(()) };
-    // By a descriptor: its number may be another's before it is looked at again.
+    // Use a pidfd, because the pid could be reused between two checks.
     let process = match pidfd_open(of, PidfdFlags::empty()) {
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         opened => opened.map_err(failed)?,
@@ -182,7 +185,7 @@ async fn stop(running: &RunningServer, within: Duration) -> Result<(), AdoptErro
     }
 }
 
-/// What the coordinators' declaration has against it.
+/// Returns the reason why the service's declaration does not allow this adoption, if there is one.
 fn declaration_obstacle(
     config: &AgentConfig,
     asked: Result<DeclarationStatus, String>,
@@ -214,7 +217,8 @@ fn declaration_obstacle(
     ))
 }
 
-/// What else could start a server here: other programs, and systemd units.
+/// Describes everything else that could start a server on this host: other cluster managers and
+/// systemd units.
 fn other_server_starters(
     config: &AgentConfig,
     running: Option<&RunningServer>,
@@ -240,7 +244,7 @@ fn other_server_starters(
     found
 }
 
-/// Processes whose program, or script, has one of the names.
+/// Finds running processes whose executable or script has the name of another cluster manager.
 fn running_managers() -> Vec<(i32, &'static str)> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let of = |pid: i32| {
@@ -255,7 +259,8 @@ fn running_managers() -> Vec<(i32, &'static str)> {
     pids.filter_map(|pid| Some((pid, of(pid)?))).collect()
 }
 
-/// Units of the distribution that start this directory: the one it runs in, and by its place.
+/// Returns the systemd units that might start this data directory: the unit in which the server
+/// runs, and the distribution's usual unit for this path.
 fn candidate_units(data_dir: &Path, running: Option<&RunningServer>, version: u32) -> Vec<String> {
     let cgroup = running
         .and_then(|it| std::fs::read_to_string(format!("/proc/{}/cgroup", it.pid)).ok())
@@ -275,7 +280,8 @@ fn candidate_units(data_dir: &Path, running: Option<&RunningServer>, version: u3
     units
 }
 
-/// Whether the unit is there and not masked. A unit of a template is there with the template.
+/// True if the unit is installed and not masked. An instance of a template counts as installed if
+/// the template is.
 fn is_unit_startable(unit: &str) -> bool {
     let template = unit.split_once('@').map(|(name, _)| format!("{name}@.service"));
     let names = [Some(unit.to_owned()), template];

@@ -1,4 +1,5 @@
-//! `regent agent backup`, and the same on the schedule of `backup.every_ms`.
+//! Takes backups on the primary, either for `regent agent backup` or on the schedule set by
+//! `backup.every_ms`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,44 +18,48 @@ use crate::config::AgentConfig;
 use crate::cutover::CutoverInput;
 use crate::step_error::failed;
 
-/// A new primary first serves its clients, and prepares the archive. This is also the shortest pause.
+/// Delay before a new primary first checks its backups, so that it can serve clients and prepare
+/// the archive. It is also the shortest interval between checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The longest pause between two looks at the backups, or two failed attempts.
+/// Longest interval between checks of the backups, or between failed attempts.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Beside `postgres.passfile_source`: a time in each line, in milliseconds since 1970 (docs/adr/0046).
+/// Name of the file next to `postgres.passfile_source` that lists scheduled backup times, one per
+/// line in Unix milliseconds (docs/adr/0046).
 const BACKUP_TIMES_FILE: &str = "backup-times";
 
-/// What `regent agent backup` has done.
+/// The outcome of `regent agent backup`.
 #[derive(Clone, Debug)]
 pub enum BackupOutcome {
-    /// Nothing: this instance is not the primary.
+    /// No backup was taken, because this instance is not the primary.
     NotPrimary,
-    /// Nothing: this backup is new enough.
+    /// No backup was taken, because this existing one is recent enough.
     Recent(ArchivedBackup),
-    /// It has taken this one.
+    /// This new backup was taken.
     New(ArchivedBackup),
 }
 
-/// The backups of the archive, oldest first, and whether each leads to this instance's data.
+/// Lists the backups in the archive, oldest first, each with whether it belongs to the history of
+/// this instance's data.
 ///
 /// # Errors
-/// When the backup program fails.
+/// The backup program failed.
 pub async fn backups(config: &AgentConfig) -> Result<Vec<(ArchivedBackup, bool)>, ChangeError> {
     Ok(listing(config).await?.backups)
 }
 
-/// The same with the warnings of the backup program.
+/// Lists the backups in the archive, together with the backup program's warnings.
 ///
 /// # Errors
-/// When the backup program fails.
+/// The backup program failed.
 pub async fn listing(config: &AgentConfig) -> Result<BackupListing, ChangeError> {
     Ok(Postgres::new(engine_options(config))?.backup_listing().await?)
 }
 
-/// Tests the backup program in the new archive `name`. `passed` hears each rule that the program keeps.
+/// Runs the conformance test of the backup program in a new archive called `name`. Calls `passed`
+/// for each rule that the program satisfies.
 ///
 /// # Errors
-/// The first rule that the program breaks.
+/// The first rule that the program violates.
 pub async fn test_backup_program(
     config: &AgentConfig,
     name: &str,
@@ -79,7 +84,7 @@ pub async fn back_up(
 }
 
 /// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`, or
-/// than a time of [`TIMES`] that has passed.
+/// than a time of [`BACKUP_TIMES_FILE`] that has passed.
 pub(crate) async fn schedule(
     postgres: Arc<Postgres>,
     (every_ms, passfile_source): (u64, Option<PathBuf>),
@@ -101,7 +106,7 @@ fn now_ms() -> u64 {
     crate::local::millis(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
-/// The newest of the listed times that has passed, or 0.
+/// Returns the latest time in the `times` file that has already passed, or 0 if there is none.
 async fn last_due_ms(times: Option<&Path>) -> u64 {
     let Some(times) = times else { return 0 };
     let (text, now_ms) = (tokio::fs::read_to_string(times).await.unwrap_or_default(), now_ms());
@@ -151,16 +156,18 @@ async fn back_up_if_due(
     };
     let is_recent =
         |backup: &ArchivedBackup| unless_after.is_some_and(|at| backup.finished_at > at);
-    // A backup that runs now may be the recent one.
+    // Wait for a backup that is in progress, because it may make this one unnecessary.
     drop(postgres.acquire_backup_lock().await?);
-    // An archive that is not prepared yet cannot be listed. A damaged backup counts as recent: the next one
-    // would have the same damage, and retention would remove a clean one for it.
+    // Ignore errors, because an archive that is not prepared yet cannot be listed. A damaged backup
+    // counts as recent: the next one would have the same damage, and retention would delete a clean
+    // one to keep it.
     let all = postgres.backups().await.unwrap_or_default();
     let before = newest(&all);
     if let Some(recent) = before.as_ref().filter(|it| is_recent(it)) {
         return Ok(BackupOutcome::Recent(recent.clone()));
     }
-    // If a recent backup exists, this one is not due by the schedule, but only because of a gap or a cutover.
+    // Skip retention if a recent backup exists. This backup is then needed only because of a WAL
+    // gap or a cutover, not because of the schedule.
     let retention = match all.iter().any(|(backup, _)| is_recent(backup)) {
         true => RetentionMode::Skip,
         false => RetentionMode::Apply,
@@ -176,11 +183,11 @@ async fn back_up_if_due(
     Ok(BackupOutcome::New(backup))
 }
 
-/// Makes the archive that this primary's host sees the service's own, although it is empty or another
-/// database's.
+/// Declares the archive that this primary's host sees to be the service's own, even if it is empty
+/// or belongs to another database. Does nothing on a standby.
 ///
 /// # Errors
-/// When the backup program fails, or the server does not answer. A standby does nothing.
+/// The backup program failed, or the server does not answer.
 pub async fn claim_archive(config: &AgentConfig) -> Result<(), ChangeError> {
     let postgres = Postgres::new(engine_options(config))?;
     if postgres.is_primary().await? {

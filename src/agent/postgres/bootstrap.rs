@@ -1,7 +1,9 @@
-//! `regent agent init --if-new`: every instance may run it before every start.
+//! `regent agent init --if-new`: creates the database only if the service is new, so every instance
+//! can run it before every start.
 //!
-//! An empty volume does not show that a service is new: the volume may replace a lost one. Only the nodes can
-//! say so. They may have lost their state too, so the other instances must also have reported no data.
+//! An empty volume does not prove that a service is new, because it may replace a lost one. The
+//! coordinators must confirm it. They may have lost their state too, so all other instances must
+//! also have reported that they have no data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +20,12 @@ use crate::declared::{self, DeclarationStatus};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What [`init_if_new`] has done.
+/// The outcome of [`init_if_new`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapOutcome {
-    /// It has made the database.
+    /// The database was created.
     Made,
-    /// It has made nothing, for this reason.
+    /// Nothing was created, for this reason.
     Skipped(String),
 }
 
@@ -63,8 +65,9 @@ fn decide_bootstrap(me: &str, declared: &DeclarationStatus) -> BootstrapDecision
     }
 }
 
-/// Makes the database with its users, if the service is new and this instance is its first. It waits without
-/// a limit for the nodes' answer. After an interruption, the next call begins again.
+/// Creates the database and its users, if the service is new and this is its first electable
+/// instance. Waits indefinitely for the coordinators' answer. After an interruption, the next call
+/// starts over.
 ///
 /// # Errors
 /// [`InitError`].
@@ -100,7 +103,8 @@ pub async fn init_if_new(
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    // The answer stays true: the first grant waits for this instance's agent (protocol.md G).
+    // The decision stays valid, because the coordinators grant the first primary role only after
+    // this instance's agent has reported.
     let users = InitialUsers {
         app: app.map(|(user, password, database)| (user, Secret::of(&password), database)),
         admin: admin.map(|(user, password)| (user, Secret::of(&password))),

@@ -1,4 +1,5 @@
-//! Keeps `catalog.json` in force on the primary (docs/adr/0046).
+//! Keeps the roles and databases that `catalog.json` declares applied on the primary
+//! (docs/adr/0046).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,15 +19,16 @@ use crate::report::TaskReport;
 use crate::status::StatusPage;
 use crate::ticker::Ticker;
 
-/// Beside `postgres.passfile_source`.
+/// Name of the catalog file, which is in the same directory as `postgres.passfile_source`.
 pub(crate) const FILE: &str = "catalog.json";
-/// Between two reads of the file.
+/// Interval between reads of the catalog file.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A new primary first serves the clients that come back.
+/// Delay after a promotion, so that the new primary first serves the reconnecting clients.
 const PROMOTION_DELAY: Duration = Duration::from_millis(500);
-/// Between two comparisons with an unchanged file, which undo changes by hand.
+/// Interval at which an unchanged catalog is applied again, to undo manual changes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
-/// The same after a refusal. A `DROP DATABASE` that fails keeps new sessions out for 5 s.
+/// Retry delay after the catalog was refused. It is long because a failing
+/// `DROP_TABLES_SQL DATABASE` blocks new sessions for 5 s.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(20);
 
 pub(crate) struct CatalogReconciler {
@@ -39,7 +41,8 @@ pub(crate) struct CatalogReconciler {
 }
 
 impl CatalogReconciler {
-    /// Runs until the agent ends. Each new primary compares at once: it may have restored data.
+    /// Runs until the agent exits. Each new primary reconciles right away, because its data may
+    /// have been restored.
     pub async fn run(self, mut situation: watch::Receiver<CutoverInput>) {
         loop {
             let run = situation.borrow().serves_as;
@@ -74,10 +77,11 @@ impl CatalogReconciler {
         }
     }
 
-    /// Returns the time until the next comparison. `None`: the server could not be asked.
+    /// Applies the catalog, and returns the delay until the next attempt. Returns `None` if the
+    /// server could not be queried.
     async fn reconcile(&self, bytes: &[u8]) -> Option<Duration> {
         let refusal = match serde_json::from_slice::<DeclaredCatalog>(bytes) {
-            // The error's own text may quote a password.
+            // Do not include the parser's message, because it may quote a password.
             Err(error) => format!("{FILE} is not valid at column {}", error.column()),
             Ok(catalog) => match self.postgres.reconcile_catalog(&catalog, &self.guard).await {
                 Ok(Some(refusals)) if refusals.is_empty() => {

@@ -1,5 +1,5 @@
-//! `regent agent --check`: whether this host's PostgreSQL would do with the configuration, asked before
-//! a start or a failover needs it.
+//! `regent agent --check`: verifies that this host's PostgreSQL accepts the configuration, before a
+//! start or a failover depends on it.
 
 use regent_engine::postgres::Postgres;
 use regent_engine::{ConfigReview, DeclaredSettings, DiskError};
@@ -8,10 +8,10 @@ use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::host_rules::HostRules;
 
-/// Looks at everything that PostgreSQL reads later, and changes nothing of the data.
+/// Checks all configuration that PostgreSQL will read, without changing the data.
 ///
 /// # Errors
-/// When its programs cannot be asked.
+/// PostgreSQL's binaries cannot be run.
 pub async fn check(config: &AgentConfig) -> Result<ConfigReview, DiskError> {
     let postgres = Postgres::new(engine_options(config))?;
     let mut review = postgres.check_configuration().await?;
@@ -26,7 +26,7 @@ pub async fn check(config: &AgentConfig) -> Result<ConfigReview, DiskError> {
              copied volume may lack commits"
         ));
     }
-    // A misspelt entry would forbid nothing.
+    // Report misspelt entries of `forbid_declared`, because they would forbid nothing.
     for name in HostRules::from_config(&config.postgres).named_parameters() {
         let tried = DeclaredSettings {
             parameters: [(name.clone(), String::new())].into(),

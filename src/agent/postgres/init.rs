@@ -1,4 +1,5 @@
-//! `regent agent init`: the first data directory of a service, made and left closed.
+//! `regent agent init`: creates the first data directory of a service. The directory rejects
+//! clients until the agent starts the server.
 
 use regent_engine::postgres::Postgres;
 use regent_engine::{DiskError, RebuildError, Secret, Secrets};
@@ -6,30 +7,31 @@ use regent_engine::{DiskError, RebuildError, Secret, Secrets};
 use super::options::engine_options;
 use crate::config::AgentConfig;
 
-/// An application's own user and database, made beside Regent's roles.
+/// The optional users and database that `regent agent init` creates in addition to Regent's own
+/// roles.
 #[derive(Clone, Debug)]
 pub struct InitOptions {
-    /// User, password, database.
+    /// The application's user name, password and database name.
     pub app: Option<(String, String, String)>,
-    /// Name and password of a superuser for people.
+    /// Name and password of a superuser for operators.
     pub admin: Option<(String, String)>,
 }
 
-/// Why nothing was made.
+/// The reason why the data directory could not be initialized.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    /// PostgreSQL's programs or the directory.
+    /// A problem with PostgreSQL's binaries or the data directory.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// A program failed.
+    /// A PostgreSQL program failed.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
 }
 
-/// Makes the data directory and the passfile if there is none.
+/// Creates the data directory, and the passfile if it does not exist.
 ///
 /// # Errors
-/// [`InitError`]; what was there already is left as it was.
+/// [`InitError`]. Existing data is left unchanged.
 pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), InitError> {
     crate::owner::check(&config.host())?;
     let postgres = Postgres::new(engine_options(config))?;
@@ -43,7 +45,7 @@ pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), Init
     Ok(())
 }
 
-/// Writes only the passfile, for a service that follows an outside primary with this login.
+/// Writes only the passfile, for a service that logs in to an external primary as `user`.
 ///
 /// # Errors
 /// [`InitError`].
@@ -59,7 +61,8 @@ pub async fn init_passfile(
         .await?)
 }
 
-/// The passwords of Regent's roles: the given ones, those of the passfile, or new ones.
+/// Returns the passwords of Regent's roles: from `passfile_source` if set, else from the existing
+/// passfile, else new random ones.
 pub(super) async fn role_passwords(
     config: &AgentConfig,
     postgres: &Postgres,

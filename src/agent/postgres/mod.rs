@@ -1,5 +1,5 @@
-//! PostgreSQL's options, and the verbs that work on an instance without the agent's loop. Beside this folder,
-//! only the start and the configuration name PostgreSQL.
+//! The PostgreSQL-specific parts of the agent: the engine's options, some background tasks, and the
+//! commands that work on an instance without the agent's main loop.
 
 pub(crate) mod adopt;
 pub(crate) mod backup;

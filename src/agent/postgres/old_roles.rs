@@ -1,4 +1,5 @@
-//! Has the engine correct the roles of an earlier release, until this instance sees that it is done.
+//! Corrects the settings of database roles that an earlier release of Regent created, retrying
+//! until this instance sees the correction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +10,14 @@ use regent_engine::postgres::Postgres;
 use crate::guard::FencerHandle;
 use crate::ticker::Ticker;
 
-/// A standby waits for the primary's agent, which may be of an earlier release for days.
+/// Interval between checks. A standby waits for the primary's agent, which may stay on an earlier
+/// release for days.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// After a failure the pause doubles up to this, because each try may reload the server.
+/// Upper limit of the retry delay, which doubles after each failure because each attempt may reload
+/// the server.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
-/// Ends when the roles need nothing more.
+/// Corrects the roles, and returns once they need no further change.
 pub(crate) async fn correct_until_done(
     postgres: Arc<Postgres>,
     guard: FencerHandle,
@@ -31,7 +34,7 @@ pub(crate) async fn correct_until_done(
                     tracing::warn!(why, "cannot check or correct the settings of Regent's roles");
                     pause = MAX_RETRY_DELAY.min(pause * 2);
                 }
-                // The server starts or stops.
+                // The server is starting or stopping.
                 Err(error) => tracing::debug!(
                     %error,
                     "cannot check the settings of Regent's roles"

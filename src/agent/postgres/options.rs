@@ -1,4 +1,4 @@
-//! The engine's options of a configuration.
+//! Converts the agent's configuration to the options of the PostgreSQL engine.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use regent_engine::postgres::{Archive, PostgresOptions};
 
 use crate::config::AgentConfig;
 
-/// The engine's settings of a configuration.
+/// Builds the PostgreSQL engine's options from the agent's configuration.
 pub(crate) fn engine_options(config: &AgentConfig) -> PostgresOptions {
     let postgres = &config.postgres;
     let mut options = PostgresOptions::new(&postgres.data_dir, postgres.port);

@@ -1,5 +1,5 @@
-//! Keeps the passfile equal to `postgres.passfile_source`. libpq ignores a file that a group may read,
-//! such as a mounted Secret.
+//! Keeps the passfile a private copy of `postgres.passfile_source`. The copy is needed because
+//! libpq ignores a group-readable file, such as a mounted Kubernetes Secret.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use regent_engine::postgres::Postgres;
 
 use crate::ticker::Ticker;
 
-/// A kubelet takes up to a minute to update the source.
+/// Interval between copies. A kubelet itself takes up to a minute to update the source.
 const COPY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs until the agent ends.
+/// Copies the source to the passfile periodically, until the agent exits.
 pub(crate) async fn sync_from_source(postgres: Arc<Postgres>, source: PathBuf, ticker: Ticker) {
     let mut has_failed = false;
     loop {

@@ -1,10 +1,9 @@
-//! `regent agent release`: a directory of Regent's becomes an ordinary PostgreSQL again (protocol.md G).
+//! `regent agent release`: turns a managed data directory back into an ordinary PostgreSQL cluster.
 //!
-//! This takes two steps, and the service is deleted between them. The first step stops the server
-//! and leaves the directory closed. The nodes still say then which copy is the primary's. The
-//! second step opens the directory, once the nodes know nothing of the service and can grant
-//! nothing any more. Only the last holder's copy may be opened as a primary: with any other one
-//! there would be two primaries.
+//! This takes two steps, and the operator deletes the service between them. The first step stops
+//! the server while the coordinators still know which instance is the primary. The second step lets
+//! the directory accept clients again, once the service is deleted and no instance can be promoted.
+//! Only the last primary's directory may start as a primary, because otherwise there would be two.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,40 +26,41 @@ use crate::guard::{FencerHandle, GuardError, fencer_options};
 use crate::local::host_and_port;
 use crate::state_file::AgentStateFile;
 
-/// In `state_dir`: the first step is done.
+/// Name of the marker file in `state_dir` that records that the first step is done.
 const MARKER_FILE: &str = "released";
 
-/// What is left to do, or that nothing is.
+/// The outcome of `regent agent release`, which shows how far the release has progressed.
 #[derive(Clone, Debug)]
 pub struct ReleaseOutcome {
-    /// What speaks against it; nothing was done then.
+    /// The reasons that prevent the release. If there are any, nothing was done.
     pub obstacles: Vec<String>,
-    /// Nothing runs, and the directory is closed: the service can be deleted.
+    /// True once the server is stopped and the directory rejects clients, so that the service can
+    /// be deleted.
     pub stopped: bool,
-    /// The directory is an ordinary one.
+    /// True once the directory is an ordinary PostgreSQL data directory.
     pub done: bool,
-    /// As what it would start.
+    /// True if the server would start as a standby.
     pub is_standby: bool,
 }
 
-/// Why it ended half-way; the same again goes on.
+/// The reason why a release failed partway. Running the command again continues it.
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
-    /// Files or programs.
+    /// A problem with PostgreSQL's files or binaries.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Plain settings.
+    /// Writing the ordinary PostgreSQL settings failed.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
-    /// The fencer.
+    /// A request to the fencer failed.
     #[error(transparent)]
     Guard(#[from] GuardError),
-    /// The state directory.
+    /// The state directory cannot be read or written.
     #[error("the state directory cannot be used")]
     State(#[source] std::io::Error),
 }
 
-/// Does what can be done now, if `apply`.
+/// Checks for obstacles and, if `apply` is set, performs the next step of the release.
 ///
 /// # Errors
 /// [`ReleaseError`].
@@ -116,7 +116,7 @@ pub async fn release(
         let holds = declared.holder() == Some(config.instance.as_str());
         stop(config, program, stop_within).await?;
         if !holds && !is_standby {
-            // An old primary's copy: it may only ever follow.
+            // This is a former primary's directory, so it may only start as a standby.
             postgres.prepare_start(&StartAs::Standby { upstream: None }).await?;
             release.is_standby = true;
         }
@@ -135,14 +135,14 @@ pub async fn release(
     Ok(release)
 }
 
-/// The last holder, as the upstream of the instance `me`.
+/// Returns the last primary, as the upstream for the instance `me`.
 fn primary_as_upstream(declared: &declared::DeclarationStatus, me: &str) -> Option<Upstream> {
     let holder = declared.instances.iter().find(|it| Some(&*it.name) == declared.holder())?;
     let (host, port) = host_and_port(&holder.address)?;
     Some(Upstream { host, port, me: MemberName::parse(me).ok()?, slot: Some(me.to_owned()) })
 }
 
-/// What lies there, if it is nothing that could be released.
+/// Returns the reason why the data directory cannot be released, if there is one.
 fn data_dir_obstacle(found: &DataDirInspection) -> Option<String> {
     match found {
         DataDirInspection::Cluster(cluster) if cluster.generation.is_some() => None,
@@ -162,7 +162,7 @@ fn data_dir_obstacle(found: &DataDirInspection) -> Option<String> {
     }
 }
 
-/// An orderly end of what runs under the fencer, and of the fencer.
+/// Shuts down the server cleanly, and then stops the fencer.
 async fn stop(
     config: &AgentConfig,
     program: PathBuf,
@@ -170,7 +170,7 @@ async fn stop(
 ) -> Result<(), ReleaseError> {
     let socket = config.state_dir.join("fencer/socket");
     if std::os::unix::net::UnixStream::connect(socket).is_err() {
-        // Nothing outlives its fencer.
+        // No fencer is running, and a server never outlives its fencer.
         return Ok(());
     }
     let mut notes = AgentStateFile::open(&config.state_dir).map_err(ReleaseError::State)?;
@@ -186,7 +186,7 @@ async fn stop(
     Ok(())
 }
 
-/// Makes a file that survives.
+/// Creates an empty file, and fsyncs it and its directory.
 fn create_durable_marker(path: &Path) -> std::io::Result<()> {
     std::fs::File::create(path)?.sync_all()?;
     let dir = path.parent().unwrap_or_else(|| Path::new("/"));

@@ -1,4 +1,5 @@
-//! Writes this site's beats, and judges by the other site's whether its changes arrive (protocol.md P12).
+//! Writes the heartbeats of this site (one half of an active-active pair), and uses the other
+//! site's heartbeats to detect whether its changes arrive. See the heartbeat loss bound (P12).
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
@@ -14,18 +15,19 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use super::SiteMember;
 use crate::local::millis;
 
-/// After a failure, and while the database is no site yet.
+/// Retry delay after a failure, or while the database is not set up as a site yet.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Without a beat for so long, the agent looks for sessions that block the apply worker.
+/// After this long without a heartbeat, the agent checks for sessions that block the apply worker.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
-/// A stream that an error has stopped is stalled after this time. The agent has started it again by then.
+/// If an error has stopped the subscription, it is reported as stalled after this long without a
+/// heartbeat. The agent has restarted it by then.
 const FAILED_AFTER: Duration = Duration::from_secs(2);
-/// Each new reason of a stall is an entry of the log, so it changes no more often than this.
+/// Minimum interval between updates of a stall's reason, because each update is a Raft log entry.
 const STALL_REASON_INTERVAL: Duration = Duration::from_secs(10);
-/// The end of the server's log that is searched for the worker's error.
+/// How much of the end of the server log is searched for the apply worker's error.
 const LOG_TAIL_BYTES: u64 = 16 * 1024;
 
-/// The present instant, on the clock that renewals use.
+/// Returns a heartbeat for the current instant, on the same clock that lease renewals use.
 pub(super) fn now() -> SiteHeartbeat {
     static BOOT: LazyLock<MachineBoot> = LazyLock::new(|| {
         regent_fencer::machine_boot(&regent_fencer::clock::boot_id().unwrap_or_default())
@@ -37,7 +39,8 @@ impl SiteMember {
     pub(super) async fn run_heartbeats(&self, database: &str) {
         self.findings.lock().last_heartbeat_at = Some(Instant::now());
         loop {
-            // The loop of orders reports what is wrong with the database.
+            // Log only at debug level, because the `orders` loop reports problems with the
+            // database.
             if let Err(error) = self.write_heartbeats(database).await {
                 tracing::debug!(%error, "cannot write the heartbeat for the other site");
             }
@@ -118,8 +121,8 @@ fn read_log_tail(log: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The error after which the server last disabled the subscription. Its detail is left out, because that can
-/// have the values of a row.
+/// Extracts the error after which the server last disabled the subscription. The error's detail is
+/// omitted, because it can contain row values.
 fn worker_error(log: &str) -> Option<String> {
     let before = &log[..log.rfind("\"regent_in\" has been disabled because of an error")?];
     let error = before[before.rfind("ERROR:")? + "ERROR:".len()..].lines().next()?;

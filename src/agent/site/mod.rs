@@ -1,11 +1,15 @@
-//! The agent as a member of a site (protocol.md P). On the primary three loops run beside the agent's own:
+//! The agent's work in a site, which is one half of an active-active pair. On the primary, three
+//! loops run in the background:
 //!
-//! - `orders` sets the gates, and does the task of each order. It also compares the two schemas.
-//! - `stream` keeps the subscription, and refills. It may wait long for the other site.
-//! - `beats` writes a beat every 200 ms, and judges whether the other site's beats arrive.
+//! - `orders` sets the write gates, runs the task that the coordinators request, and compares the
+//!   two sites' schemas.
+//! - `stream` maintains the subscription to the other site, and reloads partitions. It may wait a
+//!   long time for the other site.
+//! - `heartbeats` writes a heartbeat every 200 ms, and checks that the other site's heartbeats
+//!   arrive.
 //!
-//! The loops note what is so in [`Known`]. The agent reports whatever differs from what the log has, so a
-//! lost report is sent again.
+//! The loops record their findings in [`SiteFindings`]. The agent reports whatever differs from the
+//! Raft log, so a lost report is sent again.
 
 mod heartbeats;
 mod orders;
@@ -25,64 +29,68 @@ use tokio::time::Instant;
 
 use crate::report::TaskReport;
 
-/// Between two looks of a standby at its slots.
+/// Interval at which a standby checks for its trailing replication slot.
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this instance is in its site.
+/// The role of this instance in its site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SiteRole {
-    /// Nothing: it is down, or the service is no site.
+    /// The instance is down, or the service is not part of an active-active pair.
     #[default]
     None,
     Standby,
-    /// The primary under this epoch.
+    /// The instance is the primary in this epoch, with the site's desired state.
     Primary(Epoch, Box<SiteOrder>),
 }
 
-/// What the loops have found, under the present duty.
+/// The findings of the site's background loops. They are reset when the instance's role changes.
 #[derive(Debug, Default)]
 struct SiteFindings {
-    /// The epoch of the primary that they work for.
+    /// The epoch of the primary for which the loops run.
     primary_epoch: Epoch,
-    /// The order whose gates are set.
+    /// The epoch of the desired state whose write gates have been set.
     gates_epoch: Epoch,
-    /// The task that is done, with the epoch of its order.
+    /// The last finished task, with the epoch in which it was requested and its result.
     finished_task: Option<(Epoch, SiteTask, SiteFact)>,
-    /// The hearing that has ended with a fact: it is broken, or the refill is committed.
+    /// The subscription state that has ended, with its result: replication broke, or the reload
+    /// committed.
     ended_subscription: Option<(SubscriptionState, SiteFact)>,
-    /// The epoch of the primary that the subscription listens to, and since when.
+    /// The epoch of the other site's primary to which the subscription is connected, and since
+    /// when.
     attached: Option<(Epoch, Instant)>,
-    /// What the stream's loop does or lacks, for people.
+    /// The subscription loop's current progress or error, as text for operators.
     stream_detail: String,
     heartbeats: ReceivedHeartbeats,
-    /// When a new beat of the other site was last seen, or the wait for one began.
+    /// When a new heartbeat from the other site was last seen, or when the wait for one began.
     last_heartbeat_at: Option<Instant>,
     /// When the subscription was last found stopped by an error.
     stopped_at: Option<Instant>,
     stream: Option<SiteReplicationState>,
-    /// `None`: not looked at yet.
+    /// The site's problem: empty if there is none, and `None` if it has not been checked yet.
     problem: Option<String>,
     lacks_slot: bool,
 }
 
-/// What the loops and the agent share.
+/// This instance as a member of a site: the state that the background loops and the agent's main
+/// loop share.
 pub(crate) struct SiteMember {
     site: Box<dyn Sites>,
-    /// The service.
+    /// Name of this site's service.
     service: ServiceName,
-    /// PostgreSQL's own log.
+    /// Path of the PostgreSQL server log.
     log_path: PathBuf,
     pub role: watch::Sender<SiteRole>,
     findings: Mutex<SiteFindings>,
     reports: mpsc::UnboundedSender<TaskReport>,
 }
 
-/// The partitions for which the port for health checks may say yes.
+/// The partitions that the health check endpoint may report as writable or readable on this
+/// instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServedPartitions {
-    /// Their gates are open here.
+    /// The partitions whose write gates are open here.
     pub writes: Vec<PartitionName>,
-    /// This site has a current copy of them.
+    /// The partitions of which this site has a current copy.
     pub reads: Vec<PartitionName>,
 }
 
@@ -103,7 +111,8 @@ impl SiteMember {
         }
     }
 
-    /// P3: sets the gates of a primary that has not let clients in yet. A database that is no site has none.
+    /// Sets the write gates of a primary before it admits clients, as the write gate initialization
+    /// rule (P3) requires. Does nothing if the database is not a site.
     pub(crate) async fn set_gates(&self, order: &SiteOrder) -> Result<(), SiteError> {
         match self.site.open(&order.database, SiteSessionPurpose::Start).await? {
             Some(session) => session.apply_order(&self.service, order).await.map(drop),
@@ -111,10 +120,11 @@ impl SiteMember {
         }
     }
 
-    /// Does the duty until the agent ends.
+    /// Runs the loops for the instance's current role, until the agent exits.
     pub(crate) async fn work(self: Arc<Self>) {
         let mut duties = self.role.subscribe();
-        // A new order is the loops' own business.
+        // Restart the loops only if the role, epoch or database changes. They handle a new desired
+        // state themselves.
         let term = |duty: &SiteRole| match duty {
             SiteRole::None => None,
             SiteRole::Standby => Some(None),
@@ -166,13 +176,14 @@ impl SiteMember {
         }
     }
 
-    /// Changes what is known, and wakes the agent.
+    /// Updates the findings, and wakes the agent's main loop.
     fn update_findings(&self, change: impl FnOnce(&mut SiteFindings)) {
         change(&mut self.findings.lock());
         let _ = self.reports.send(TaskReport::Site);
     }
 
-    /// The findings of the loops that the log lacks, if the loops work for this duty.
+    /// Returns the findings that are not yet in the Raft log. Empty unless the loops run for this
+    /// primary epoch.
     pub(crate) fn unlogged_findings(&self, duty: &SiteRole) -> Vec<(RequestTopic, SiteFact)> {
         let known = self.findings.lock();
         match duty {
@@ -187,14 +198,15 @@ impl SiteMember {
         self.findings.lock().partitions(&self.service, order)
     }
 
-    /// Whether this standby's promotion would cost the other site a refill.
+    /// True if this standby lacks the trailing replication slot, so that promoting it would force
+    /// the other site to reload.
     pub(crate) fn lacks_slot(&self) -> bool {
         self.findings.lock().lacks_slot
     }
 }
 
 impl SiteFindings {
-    /// The findings that the log lacks.
+    /// Returns the findings that are not yet in the Raft log.
     fn unlogged_findings(&self, order: &SiteOrder) -> Vec<(RequestTopic, SiteFact)> {
         let done = self
             .finished_task

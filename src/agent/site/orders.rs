@@ -1,4 +1,6 @@
-//! Obeys the orders for a site: first the gates, then the task. A new order ends the work on the old one.
+//! Applies the coordinators' desired state for a site (one half of an active-active pair): first
+//! the write gates, then the requested task. A new desired state aborts the work on the previous
+//! one.
 
 use std::time::Duration;
 
@@ -10,27 +12,31 @@ use tokio::time::{Instant, sleep};
 
 use super::{SiteMember, SiteRole, heartbeats};
 
-/// After a failure, and while the database is no site yet.
+/// Retry delay after a failure, or while the database is not set up as a site yet.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Failures that last so long are a problem for people. A server that stops causes shorter ones.
+/// A failure that lasts this long is reported to operators. A server that is stopping causes only
+/// shorter failures.
 const PROBLEM_AFTER: Duration = Duration::from_secs(3);
-/// Between two looks at the guards, and the same while one of them is missing.
+/// Intervals between checks of the tables' write guards: normally, and while there is a problem.
 const GUARD_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
-/// A hand-over waits so long for a good moment. Writers go on meanwhile.
+/// How long a handover waits for a suitable moment to close the write gate. Writes continue
+/// meanwhile.
 const HANDOVER_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Between two looks for the barrier. Writers wait for it.
+/// Poll interval for the handover barrier. It is short because writers are waiting.
 const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Writers of a site that is given up have so many milliseconds.
+/// How long the writers of a site that is being given up have to finish, before they are
+/// terminated.
 const CLOSE_DRAIN_MS: u64 = 100;
 
-/// Whether two orders ask for the same work.
+/// True if two desired states request the same work.
 fn is_same_work(one: &SiteOrder, other: &SiteOrder) -> bool {
     (one.epoch, &one.task, &one.subscription) == (other.epoch, &other.task, &other.subscription)
 }
 
 impl SiteMember {
-    /// `hearing` gets the hearing of each order whose gates are set.
+    /// Applies each new desired state. Once its write gates are set, passes its subscription state
+    /// to the subscription loop.
     pub(super) async fn apply_orders(
         &self,
         database: &str,
@@ -64,7 +70,8 @@ impl SiteMember {
         }
     }
 
-    /// Carries one order out, and then watches the guards. It returns only with an error.
+    /// Applies one desired state, and then monitors the write guards and the schemas. Returns only
+    /// with an error.
     async fn apply_and_monitor(
         &self,
         database: &str,
@@ -109,7 +116,8 @@ impl SiteMember {
                 SiteTask::Check { .. } | SiteTask::Shut { .. } | SiteTask::Hold
             );
             let fact = match self.run_task(session, order).await {
-                // The partition has no writer while this is tried again.
+                // Refuse the handover instead of retrying, because the partition would have no
+                // writer during the retries.
                 Err(error) if is_hand_over => {
                     Some(SiteFact::Refused(sanitize_report_text(&error.to_string())))
                 }
@@ -120,12 +128,12 @@ impl SiteMember {
             });
         }
         *failing = None;
-        // The next step of a hand-over must not wait for a look at the catalog.
+        // Delay the catalog check, so that it does not hold up the next step of a handover.
         sleep(RETRY_DELAY).await;
         loop {
             session.check_site_identity(&self.service, order).await?;
             let guards = session.guard_problems().await?;
-            // The stream's loop reports another site that does not answer.
+            // Ignore errors, because the subscription loop reports an unreachable other site.
             let compared = schema_difference(session, order).await.ok().flatten();
             let before = self.findings.lock().problem.clone().unwrap_or_default();
             let problem = site_problem(&guards, compared.as_deref(), &before);
@@ -259,8 +267,8 @@ impl SiteMember {
     }
 }
 
-/// How the other site's schema differs, or what a migration has left to do there; empty: nothing. `None`:
-/// there is no primary to compare with.
+/// Describes how the other site's schema differs, or what a migration still has to do there.
+/// Returns an empty string if nothing differs, and `None` if there is no primary to compare with.
 async fn schema_difference(
     session: &dyn SiteSession,
     order: &SiteOrder,
@@ -273,8 +281,8 @@ async fn schema_difference(
     }
 }
 
-/// The problem to report. If the schemas could not be `compared`, a difference that was reported `before`
-/// stays, because otherwise the audit chain would record that the problem is over.
+/// Builds the problem text to report. If the schemas could not be `compared`, a difference that was
+/// reported `before` is kept, because the audit chain would otherwise record it as resolved.
 fn site_problem(guards: &str, compared: Option<&str>, before: &str) -> String {
     let schemas = match compared {
         Some(found) => Some(found).filter(|it| it.starts_with(SCHEMAS_DIFFER)),

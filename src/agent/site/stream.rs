@@ -1,4 +1,6 @@
-//! Keeps the stream from the other site as the log wants it. A new hearing ends the work on the old one.
+//! Keeps the logical subscription to the other site (the other half of an active-active pair) in
+//! the state that the Raft log requests. A new subscription state aborts the work on the previous
+//! one.
 
 use std::time::Duration;
 
@@ -12,16 +14,20 @@ use tokio::time::{Instant, sleep};
 
 use super::SiteMember;
 
-/// The first pause after a failure. A new primary of the other site lets no one in for about so long.
+/// First retry delay after a failure. A new primary of the other site refuses logins for about this
+/// long.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The longest pauses: after a failed attachment, and after a failed refill, which loads the other site.
+/// Longest retry delays: after a failed attempt to subscribe, and after a failed reload, which puts
+/// load on the other site.
 const MAX_RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Without a beat for so long, the slot at the other site is looked at again.
+/// After this long without a heartbeat, the replication slot at the other site is checked again.
 const RECHECK_SLOT_AFTER: Duration = Duration::from_secs(2);
-/// The trailing slot moves at every tenth look: each move decodes the WAL since the oldest open transaction.
+/// The trailing slot advances only once in this many checks, because each advance decodes the WAL
+/// since the oldest open transaction.
 const CHECKS_PER_SLOT_ADVANCE: u32 = 10;
-/// It moves at each of so many first looks, so that standbys soon get their copies.
+/// The trailing slot advances at each of this many initial checks, so that standbys get their
+/// copies of it soon.
 const INITIAL_SLOT_ADVANCES: u32 = 10;
 
 impl SiteMember {
@@ -42,7 +48,8 @@ impl SiteMember {
         }
     }
 
-    /// Works until the hearing ends with a fact, and then waits for the next hearing.
+    /// Maintains one subscription state, retrying on errors, until replication breaks or the reload
+    /// finishes. Then waits to be cancelled.
     async fn maintain_subscription(
         &self,
         role: Epoch,
@@ -65,7 +72,8 @@ impl SiteMember {
                     "cannot receive the other site's changes; trying again"
                 );
             }
-            // A refill that cannot even begin costs the other site nothing.
+            // Retry a reload quickly if it failed right at the start, because that put no load on
+            // the other site.
             let most = MAX_RETRY_DELAYS[usize::from(is_refill && began.elapsed() > CHECK_INTERVAL)];
             self.update_findings(|known| (known.attached, known.stream_detail) = (None, error));
             failures = failures.saturating_add(1);
@@ -134,7 +142,8 @@ impl SiteMember {
         }
     }
 
-    /// Returns when only a refill helps.
+    /// Keeps the subscription running. Returns when replication is broken so that only a reload can
+    /// repair it.
     async fn subscribe_until_broken(
         &self,
         session: &dyn SiteSession,

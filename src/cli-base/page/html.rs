@@ -1,11 +1,13 @@
-//! A page as HTML. The formatter escapes each value, so the template cannot forget one.
+//! Renders a report as HTML. The template engine's formatter escapes every value, so the template
+//! cannot forget to.
 
 use minijinja::value::Serde;
 use minijinja::{Environment, Value, context, escape_formatter};
 
 use super::{ReportPage, escape_control_chars, format_duration, format_event_time};
 
-/// The whole text of the page's only `<style>` element. A content security policy can name its hash.
+/// The contents of the page's only `<style>` element. A content security policy can allow it by its
+/// hash.
 pub const STYLE: &str = include_str!("page.css");
 
 pub(super) fn render(page: &ReportPage) -> String {
@@ -20,7 +22,7 @@ pub(super) fn render(page: &ReportPage) -> String {
     });
     let values =
         context!(page => Value::from(Serde(page)), byline => page.byline(), style => STYLE);
-    // The ending of the name switches auto-escaping on.
+    // The `.html` suffix of the template name turns on auto-escaping.
     let html = templates.render_named_str("page.html", include_str!("page.html"), values);
     html.expect("the template is fixed, and a test renders each kind of block") + "\n"
 }

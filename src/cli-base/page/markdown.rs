@@ -1,8 +1,9 @@
-//! A page as Markdown. No text of the page may become a tag, a link, a cell, a heading or an emphasis.
+//! Renders a report as Markdown. All text is escaped, so that it cannot create a tag, link, table
+//! cell, heading or emphasis.
 
 use super::{ReportBlock, ReportPage, escape_control_chars, format_duration, format_event_time};
 
-/// A longer cell is not padded for, so that one long reason does not widen each row.
+/// Maximum width to which table cells are padded, so that one long cell does not widen every row.
 const MAX_PADDED_WIDTH: usize = 44;
 
 pub(super) fn render(page: &ReportPage) -> String {
@@ -67,7 +68,8 @@ fn render_table(rows: &[Vec<String>]) -> String {
     rows.iter().map(padded).collect()
 }
 
-/// Text that begins a line, where `-`, `>` and `1.` have a meaning too.
+/// Escapes text that starts a line, where `-`, `>` and `1.` are also special, and appends a
+/// newline.
 fn escape_line(text: &str) -> String {
     let mut text = escape_inline(text.trim_matches(' '));
     let rest = text.trim_start_matches(|c: char| c.is_ascii_digit());
@@ -78,7 +80,8 @@ fn escape_line(text: &str) -> String {
     text + "\n"
 }
 
-/// Text within a line. An underscore inside a word is no emphasis, so `lag_ms` stays readable.
+/// Escapes text within a line. Underscores inside a word do not create emphasis and stay unescaped,
+/// so that `lag_ms` remains readable.
 fn escape_inline(text: &str) -> String {
     let chars: Vec<char> = escape_control_chars(text).chars().collect();
     let is_letter = |at: usize| chars.get(at).is_some_and(char::is_ascii_alphanumeric);

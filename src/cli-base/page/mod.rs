@@ -1,6 +1,8 @@
-//! The page of a report, as HTML, Markdown or JSON. Operations, drills and selftests share it.
+//! The document model for reports on operations, drills and self-tests, which can be rendered as
+//! HTML, Markdown or JSON.
 //!
-//! Names and reasons come from other people. So a page holds plain text, and each format escapes it.
+//! Names and reasons in a report are untrusted input. A page therefore stores plain text, and each
+//! output format escapes it.
 
 mod html;
 mod markdown;
@@ -18,56 +20,58 @@ pub use self::html::STYLE;
 use crate::connect::ClusterClient;
 use crate::render::{is_terminal_control, text};
 
-/// One report.
+/// A complete report, independent of the output format.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ReportPage {
-    /// Its subject: `Failover 77 of orders`.
+    /// The report's title, such as `Failover 77 of orders`.
     pub title: String,
     /// The outcome, in a few words.
     pub status: String,
     /// The colour of the outcome.
     pub tone: StatusColor,
-    /// The cluster that it is about.
+    /// The cluster that the report is about.
     pub origin: ReportOrigin,
-    /// When its subject began; 0: unknown.
+    /// Unix time in milliseconds at which the reported event began, or 0 if unknown.
     pub began_at_ms: u64,
-    /// What happened, in whole sentences.
+    /// A summary of what happened, as complete sentences.
     pub summary: Vec<String>,
-    /// The few numbers that readers look for.
+    /// The key numbers, shown at the top of the report.
     pub figures: Vec<KeyFigure>,
-    /// The details.
+    /// The detailed sections that follow the summary.
     pub sections: Vec<ReportSection>,
-    /// An object with the fields for programs.
+    /// A JSON object with the machine-readable fields of the report.
     #[serde(skip)]
     pub data: Value,
 }
 
-/// A colour. The text beside it always says the same.
+/// The status colour of a report element. The adjacent text always conveys the same meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StatusColor {
-    /// No judgement.
+    /// Neutral.
     #[default]
     Plain,
-    /// As it should be.
+    /// Succeeded, or met its target.
     Good,
-    /// Open or unknown.
+    /// Still in progress, or unknown.
     Warn,
-    /// Failed or missed.
+    /// Failed, or missed its target.
     Bad,
 }
 
-/// The cluster of a report. `None`: no node has said it.
+/// Identifies the cluster that a report is about. The fields are `None` if no coordinator
+/// responded.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ReportOrigin {
-    /// Its name.
+    /// Name of the cluster.
     pub cluster: Option<String>,
-    /// The version that the answering node runs now.
+    /// The Regent version that the responding coordinator currently runs.
     pub version: Option<String>,
 }
 
 impl ReportOrigin {
-    /// Asks a node. A report is of use without the answer, so a failure is no error.
+    /// Requests the cluster name and version from a coordinator. A failure leaves them unknown,
+    /// because the report is still useful without them.
     pub async fn fetch(cluster: &ClusterClient) -> Self {
         let status = cluster.call("read the cluster status", method::STATUS, &v1::StatusRequest {});
         let Ok(status) = status.await else { return Self::default() };
@@ -75,21 +79,21 @@ impl ReportOrigin {
     }
 }
 
-/// One headline number.
+/// A key number shown at the top of a report.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct KeyFigure {
-    /// What is measured.
+    /// Name of the measured quantity.
     pub name: String,
-    /// The number with its unit, or why there is none.
+    /// The number with its unit, or the reason why it is unavailable.
     pub value: String,
-    /// Its target, or its meaning.
+    /// A remark that gives the figure's target or explains its meaning.
     pub note: String,
     /// The colour of the note.
     pub tone: StatusColor,
 }
 
 impl KeyFigure {
-    /// A figure without a judgement.
+    /// Creates a figure with a neutral colour.
     pub fn new(name: &str, value: impl Into<String>, note: impl Into<String>) -> Self {
         Self {
             name: name.to_owned(),
@@ -99,7 +103,8 @@ impl KeyFigure {
         }
     }
 
-    /// Makes the note say whether the target `label` is met. `is_met` is `None` without a measurement.
+    /// Sets the note and colour to show whether the target called `label` was met. `is_met` is
+    /// `None` if there is no measurement.
     #[must_use]
     pub fn with_target(self, label: &str, target_ms: Option<u64>, is_met: Option<bool>) -> Self {
         let (note, tone) = match (target_ms.map(format_duration), is_met) {
@@ -119,50 +124,48 @@ impl KeyFigure {
 /// A heading and its content.
 #[derive(Clone, Debug, Serialize)]
 pub struct ReportSection {
-    /// The heading. In lower case and with hyphens, it is the anchor too.
+    /// The heading. Its lower-case, hyphenated form is also the link anchor.
     pub title: String,
-    /// The content.
     pub blocks: Vec<ReportBlock>,
 }
 
 impl ReportSection {
-    /// A section of these blocks.
     pub fn new(title: &str, blocks: impl IntoIterator<Item = ReportBlock>) -> Self {
         Self { title: title.to_owned(), blocks: blocks.into_iter().collect() }
     }
 }
 
-/// A part of a section.
+/// One content element of a report section, such as a paragraph or a table.
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "kind", content = "of", rename_all = "lowercase")]
 pub enum ReportBlock {
     /// A paragraph.
     Text(String),
-    /// A paragraph that stands out: a risk, or something that the report lacks.
+    /// A highlighted paragraph, for a risk or for information that the report lacks.
     Notice(String),
-    /// Names with their values.
+    /// A list of name and value pairs.
     Facts(Vec<(String, String)>),
-    /// Rows of equal length. The first one is the head.
+    /// A table whose rows have equal length. The first row is the header.
     Table(Vec<Vec<String>>),
     /// Events, the oldest first.
     Timeline(Vec<TimelineEvent>),
-    /// An SVG element, only for HTML. It is not escaped, so its maker must escape each text in it.
+    /// An SVG element, shown only in HTML. It is not escaped, so the code that builds it must
+    /// escape all text inside.
     Picture(String),
 }
 
 impl ReportBlock {
-    /// A paragraph.
     pub fn text(text: impl Into<String>) -> Self {
         Self::Text(text.into())
     }
 
-    /// The facts that have a value.
+    /// Creates a list of name and value pairs, omitting pairs whose value is empty.
     pub fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, String)>) -> Self {
         let known = facts.into_iter().filter(|(_, value)| !value.is_empty());
         Self::Facts(known.map(|(name, value)| (name.to_owned(), value)).collect())
     }
 
-    /// A table.
+    /// Creates a table from a header and rows.
     pub fn table<const N: usize>(
         head: [&str; N],
         rows: impl IntoIterator<Item = [String; N]>,
@@ -171,33 +174,33 @@ impl ReportBlock {
     }
 }
 
-/// One line of a timeline.
+/// One entry in a report's chronological list of events.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct TimelineEvent {
-    /// When it began; 0: unknown.
+    /// Unix time in milliseconds at which the event began, or 0 if unknown.
     pub at_ms: u64,
-    /// The length of a stage that is over.
+    /// Duration in milliseconds, if the event is a phase that has finished.
     pub took_ms: Option<u64>,
-    /// Its name.
     pub name: String,
-    /// What happened.
+    /// Description of what happened.
     pub text: String,
-    /// The colour of its mark.
+    /// The colour of the event's marker.
     pub tone: StatusColor,
 }
 
 impl ReportPage {
-    /// One file that loads nothing. It has no script, and no style but [`STYLE`].
+    /// Renders the report as a self-contained HTML file, with no scripts and no styles other than
+    /// `STYLE`.
     pub fn html(&self) -> String {
         html::render(self)
     }
 
-    /// CommonMark with GitHub's tables. It reads well in a terminal too.
+    /// Renders the report as CommonMark with GitHub tables, which is also readable in a terminal.
     pub fn markdown(&self) -> String {
         markdown::render(self)
     }
 
-    /// The fields of `data`, and those that all pages have.
+    /// Renders the report as JSON: the fields of `data` plus the fields common to all reports.
     pub fn json(&self) -> Value {
         let mut all = Value::Object(self.data.as_object().cloned().unwrap_or_default());
         all["title"] = json!(self.title);
@@ -208,7 +211,8 @@ impl ReportPage {
         all
     }
 
-    /// HTML for a name that ends in `.html` or `.htm`, and Markdown for any other.
+    /// Renders the report as HTML if the file name ends in `.html` or `.htm`, and as Markdown
+    /// otherwise.
     pub fn render_for_file(&self, file: &Path) -> String {
         let ending = file.extension().unwrap_or_default().to_ascii_lowercase();
         if ending == "html" || ending == "htm" { self.html() } else { self.markdown() }
@@ -221,7 +225,8 @@ impl ReportPage {
     }
 }
 
-/// A length of time. It keeps its milliseconds below a minute, where they can decide about a target.
+/// Formats a duration. Below one minute it keeps the milliseconds, because they can decide whether
+/// a target is met.
 pub fn format_duration(ms: u64) -> String {
     match ms / 1_000 {
         0 => format!("{ms} ms"),
@@ -231,17 +236,19 @@ pub fn format_duration(ms: u64) -> String {
     }
 }
 
-/// A number with its noun: `1 row`, `2 rows`.
+/// Formats a number with a singular or plural noun: `1 row`, `2 rows`.
 pub fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Day and second in UTC. 0 is unknown.
+/// Formats a Unix time in milliseconds as a UTC date and time, to the second. 0 is shown as
+/// unknown.
 pub fn format_date_time(at_ms: u64) -> String {
     format_timestamp(at_ms, "%F %T UTC")
 }
 
-/// The millisecond in UTC, with its day unless that is the day of `began_at_ms`. 0 is unknown.
+/// Formats a UTC time with milliseconds, adding the date only if it differs from that of
+/// `began_at_ms`. 0 is shown as unknown.
 pub fn format_event_time(at_ms: u64, began_at_ms: u64) -> String {
     const DAY_MS: u64 = 86_400_000;
     format_timestamp(
@@ -258,7 +265,8 @@ fn format_timestamp(at_ms: u64, format: &str) -> String {
     }
 }
 
-/// Writes out the characters that break a line, steer a terminal or reorder text: `\n`, `\u{202e}`.
+/// Escapes characters that break a line, control a terminal or reorder text, for example as `\n` or
+/// `\u{202e}`.
 fn escape_control_chars(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,4 +1,5 @@
-//! Each format keeps text as text, in every place of a page.
+//! Tests that each output format escapes text in every part of a page, so that text is never
+//! interpreted as markup.
 
 use super::*;
 

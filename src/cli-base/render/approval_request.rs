@@ -1,4 +1,5 @@
-//! One open approval on one screen: what happened, what is missing, what is lost, and what each answer does.
+//! Renders an open approval request on one screen: what happened, which proof is missing, what data
+//! may be lost, and the effect of each answer.
 
 use regent_core::reason;
 use regent_rpc::convert::legacy_text;
@@ -11,12 +12,15 @@ use super::table::TextTable;
 use super::{candidates, text};
 use crate::duration;
 
-/// The operator whose approval `two_person` usually discounts.
+/// Display name of the operator whose own approval normally does not count under the `two_person`
+/// setting.
 const REQUESTER: &str = "the requester";
-/// A terminal has 24 lines, and the command prints one line before the request.
+/// Lines available for the request: a terminal has 24, and the command prints one line before the
+/// request.
 const SCREEN_LINES: usize = 23;
 
-/// The approval request of a role change. It says first whether the service takes writes.
+/// Renders the approval request for a failover or switchover, starting with whether the service
+/// accepts writes.
 pub fn role_change_screen(
     service: &str,
     explanation: &v1::ExplainResponse,
@@ -28,11 +32,13 @@ pub fn role_change_screen(
     if let Some(next) = step_after_denial(explanation) {
         text += &format!("Next: {next}\n");
     }
-    // The cause and the loss come first, and must not scroll out of a small terminal.
+    // Remove blank lines if necessary, so that the cause and the loss at the top do not scroll off
+    // a small terminal.
     if text.lines().count() > SCREEN_LINES { text.replace("\n\n", "\n") } else { text }
 }
 
-/// The leader's advice, because only the leader knows which command can follow a denial.
+/// Returns the action that the Raft leader suggests after a denial. Only the leader knows which
+/// command is possible then.
 fn step_after_denial(explanation: &v1::ExplainResponse) -> Option<&str> {
     let mut steps = explanation.health.as_ref()?.problems.iter().filter_map(|it| it.next.as_ref());
     let step =
@@ -47,7 +53,7 @@ fn render_request(
 ) -> String {
     let row = explanation.operation.clone().unwrap_or_default();
     let candidate = &approval.candidate;
-    // After a service is deleted and declared again, the name of its former primary is not known.
+    // The former primary's name is unknown if the service was deleted and declared again.
     let from = if row.from.is_empty() { "the former primary" } else { &row.from };
     let (missing, likely) = blockers_and_likely_loss(approval);
     let mut head = TextTable::pairs().fit_to_screen();
@@ -146,7 +152,8 @@ fn render_request(
     )
 }
 
-/// The request of a cutover or of a guarded change. `notes` are the findings of the cutover.
+/// Renders the approval request for a restore, an upgrade or a guarded change. `notes` are the
+/// findings of the restore or upgrade.
 pub fn operation_screen(row: &v1::Operation, approval: &v1::Approval, notes: &[String]) -> String {
     let (terms, mut head) =
         (approval.terms.clone().unwrap_or_default(), TextTable::pairs().fit_to_screen());
@@ -189,7 +196,7 @@ pub fn operation_screen(row: &v1::Operation, approval: &v1::Approval, notes: &[S
     format!("{head}\n{answers}")
 }
 
-/// When the old primary last reported, and for how long it can go on.
+/// Describes when the old primary last reported, and how long it may keep committing.
 pub fn describe_old_primary(
     explanation: &v1::ExplainResponse,
     name: &str,
@@ -206,7 +213,7 @@ pub fn describe_old_primary(
     format!("{name} {heard}; {}", describe_commit_time_limit(terms))
 }
 
-/// For how long an old primary that is only cut off can acknowledge.
+/// Describes how long an old primary that is merely partitioned can keep acknowledging commits.
 pub fn describe_commit_time_limit(terms: &v1::ApprovalTerms) -> String {
     match terms.ends_after_ms {
         Some(ms) => {
@@ -219,7 +226,7 @@ pub fn describe_commit_time_limit(terms: &v1::ApprovalTerms) -> String {
     }
 }
 
-/// Whose yes is there, and whose is needed.
+/// Describes which approvers are required and who has approved so far.
 pub fn approval_progress(terms: &v1::ApprovalTerms) -> String {
     approval_progress_excluding(terms, REQUESTER)
 }
@@ -230,7 +237,8 @@ fn approval_progress_excluding(terms: &v1::ApprovalTerms, discounted: &str) -> S
     format!("{}; approved so far: {given}", required_approvers_excluding(terms, discounted))
 }
 
-/// [`needs`] for a request of any kind. `two_person` discounts the operator who applies a policy.
+/// Like `approval_progress`, for a request of any kind. For a policy change, `two_person` excludes
+/// the operator who applies the change instead of the requester.
 pub fn approval_progress_for_request(approval: &v1::Approval, terms: &v1::ApprovalTerms) -> String {
     let is_policy = approval.question_reason.as_ref().is_some_and(|it| it.code == "ask_policy");
     approval_progress_excluding(
@@ -239,7 +247,7 @@ pub fn approval_progress_for_request(approval: &v1::Approval, terms: &v1::Approv
     )
 }
 
-/// Whose yes is needed.
+/// Describes how many approvers are required, and who may approve.
 pub fn required_approvers(terms: &v1::ApprovalTerms) -> String {
     required_approvers_excluding(terms, REQUESTER)
 }
@@ -254,7 +262,8 @@ fn required_approvers_excluding(terms: &v1::ApprovalTerms, discounted: &str) -> 
     }
 }
 
-/// The effects of a yes, a no and no answer, for a request that waives no proof. `None`: it may waive one.
+/// Returns the effects of approving, denying and not answering a request that waives no safety
+/// proof. Returns `None` if the request may waive one.
 pub fn effects_without_waiver(approval: &v1::Approval) -> Option<[&'static str; 3]> {
     let question = approval.question_reason.clone().map(reason_from_proto).unwrap_or_default();
     let is_of_drill = match question.field("why") {
@@ -297,7 +306,7 @@ pub fn effects_without_waiver(approval: &v1::Approval) -> Option<[&'static str; 
     })
 }
 
-/// The proofs that a request names.
+/// Returns the safety proofs that the approval request cites, if any.
 pub fn cited_proof(approval: &v1::Approval) -> Option<String> {
     match approval.question_reason.clone().map(reason_from_proto)?.field("proof") {
         Some(reason::Value::Reason(it)) => Some(it.to_string()),
@@ -305,16 +314,17 @@ pub fn cited_proof(approval: &v1::Approval) -> Option<String> {
     }
 }
 
-/// Whether a proof that the old primary has stopped can come without an operator: from its agent, a time
-/// limit, the fence hook, or members of its sync set. A leader of an older release does not say whether
-/// it has a hook.
+/// True if proof that the old primary has stopped can still arrive without an operator: from its
+/// agent, a time limit, the fence hook or its synchronous standbys. A Raft leader on an older
+/// release does not report whether it has a fence hook.
 pub fn is_fencing_proof_expected(
     explanation: &v1::ExplainResponse,
     old: &str,
     terms: &v1::ApprovalTerms,
 ) -> bool {
     let (Some(health), Some(role)) = (&explanation.health, &explanation.role) else { return true };
-    // Without a holder, the request is opened only after all proofs that can come have come.
+    // If the service has no primary, the request is opened only after every obtainable proof has
+    // arrived.
     if role.holder.is_empty() {
         return false;
     }
@@ -334,7 +344,7 @@ pub fn is_fencing_proof_expected(
         || !(is_silent(old) && could_commit)
 }
 
-/// The answers that can succeed now, each with its effect and its risk.
+/// Lists the answers that can currently succeed, each with its command, effect and risk.
 fn render_answers(
     service: &str,
     approval: &v1::Approval,
@@ -394,7 +404,7 @@ fn render_answers(
     lines.concat()
 }
 
-/// The rules for answers, for programs.
+/// Returns as JSON the rules for who must approve a request.
 pub fn rules_json(rules: Option<&v1::Approvals>) -> Value {
     let rules = rules.cloned().unwrap_or_default();
     json!({
@@ -406,7 +416,7 @@ pub fn rules_json(rules: Option<&v1::Approvals>) -> Value {
     })
 }
 
-/// An approval request, for programs.
+/// Returns an approval request as JSON.
 pub fn as_json(approval: &v1::Approval) -> Value {
     let (loss, terms) =
         (approval.loss.unwrap_or_default(), approval.terms.clone().unwrap_or_default());
@@ -440,7 +450,7 @@ pub fn as_json(approval: &v1::Approval) -> Value {
     })
 }
 
-/// What holds the promotion back, and its likely loss.
+/// Returns the reasons that block the promotion, and a description of its likely data loss.
 pub fn blockers_and_likely_loss(approval: &v1::Approval) -> (Vec<String>, String) {
     let coded = approval.question_reason.clone().map(reason_from_proto).unwrap_or_default();
     let field = |name| match coded.field(name) {
@@ -457,7 +467,8 @@ pub fn blockers_and_likely_loss(approval: &v1::Approval) -> (Vec<String>, String
     (missing.split("; ").map(str::to_owned).collect(), likely.trim().to_owned())
 }
 
-/// What could be lost, as one phrase. The time is a bound, and the bytes are an estimate.
+/// Describes the possible data loss in one phrase. The time span is an upper bound, while the byte
+/// count is an estimate.
 pub fn loss_text(loss: Option<&v1::Loss>) -> String {
     let loss = loss.copied().unwrap_or_default();
     match (loss.ms, loss.bytes) {

@@ -1,5 +1,6 @@
-//! The table of candidates in an approval request. An approver decides by it, so it must never call unknown
-//! data equal, nor promise a fetch that cannot happen.
+//! Renders the table of failover candidates in an approval request. Approvers rely on this table,
+//! so it must never describe unknown data as equal, or claim that missing data can be fetched when
+//! it cannot.
 
 use std::cmp::Ordering;
 
@@ -12,20 +13,22 @@ use regent_rpc::pb::v1;
 use super::table::TextTable;
 use super::text;
 
-/// What the positions of a service describe.
+/// The kind of data that a service's replication positions refer to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PositionKind {
     Wal,
-    /// The WAL of quarantined instances. Their agents may not know its epoch, so the timeline orders it.
+    /// The WAL of quarantined instances. Their agents may not know its epoch, so positions are
+    /// ordered by timeline.
     LastCopies,
-    /// The data behind a driver, which no instance can fetch.
+    /// The data of a driver-managed server, which one instance cannot fetch from another.
     Volatile,
-    /// A program has none.
+    /// The service runs a program that has no data.
     Nothing,
 }
 
-/// Each instance, and why it is the candidate or is not. `old` is the old primary, which is listed only while
-/// it reports; `None`: the request is about last copies.
+/// Builds a table that shows why each instance is or is not the chosen candidate. `old` is the old
+/// primary, which is listed only while it reports. It is `None` if the request is about promoting
+/// quarantined data.
 pub(super) fn table(
     explanation: &v1::ExplainResponse,
     old: Option<&str>,
@@ -61,7 +64,7 @@ pub(super) fn table(
             _ if name == chosen => "chosen".to_owned(),
             _ if is_old && !is_heard => continue,
             _ if !is_heard => "is not reporting".to_owned(),
-            // The position of a stalled primary is that of its last answer.
+            // A stalled primary's position dates from its last response, and may be outdated.
             _ if is_old && is_stalled(one) => {
                 "is not responding, and may have more data".to_owned()
             }
@@ -77,7 +80,8 @@ pub(super) fn table(
     table
 }
 
-/// The end of a position. Only PostgreSQL has timelines, and only other engines have data without a position.
+/// Formats the end of a replication position. Timeline 0 indicates an engine other than PostgreSQL,
+/// whose data may have an unknown position.
 pub(super) fn format_position(position: Position) -> String {
     match DataExtent::from_position(position) {
         DataExtent::Empty => "no data".to_owned(),
@@ -96,7 +100,8 @@ fn is_stalled(one: &v1::InstanceView) -> bool {
     matches!(outcome, Some(v1::probe::Outcome::Failed(_)))
 }
 
-/// The grant is judged by the receipt, so that goes before the last report.
+/// Returns an instance's replication position. The one in its fence acknowledgement takes
+/// precedence over its last report, because the promotion is validated against it.
 fn position_of(explanation: &v1::ExplainResponse, name: &str) -> Option<Position> {
     let mut receipts = explanation.role.iter().flat_map(|it| &it.fence).flat_map(|it| &it.receipts);
     let proven =
@@ -106,7 +111,7 @@ fn position_of(explanation: &v1::ExplainResponse, name: &str) -> Option<Position
     proven.or_else(reported).map(position_from_proto)
 }
 
-/// How the data of another instance relates to that of the chosen one.
+/// Describes how another instance's data compares with that of the chosen candidate.
 fn compare(
     data: PositionKind,
     own: Option<Position>,

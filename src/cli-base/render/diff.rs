@@ -1,17 +1,18 @@
-//! What differs between two declarations, field by field.
+//! Compares two service declarations field by field.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-/// Fields that no operator declares.
+/// Fields that are excluded from the comparison because they are runtime state, not part of the
+/// declaration.
 const IGNORED_FIELDS: [&str; 6] =
     ["life", "created", "changed", "quarantine", "work", "partitions"];
 
-/// One field that differs; an empty value: it is not there.
+/// A field that differs between two declarations. An empty value means that the field is absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldDifference {
-    /// Its path, as in the file.
+    /// The field's path in the declaration file.
     pub field: String,
     /// The value before.
     pub from: String,
@@ -20,12 +21,12 @@ pub struct FieldDifference {
 }
 
 impl FieldDifference {
-    /// For scripts.
     pub fn to_json(&self) -> Value {
         json!({ "field": self.field, "from": self.from, "to": self.to })
     }
 
-    /// For people.
+    /// Formats the difference as one line, prefixed with `+` (added), `-` (removed) or `~`
+    /// (changed).
     pub fn to_line(&self) -> String {
         let Self { field, from, to } = self;
         match (from.is_empty(), to.is_empty()) {
@@ -36,7 +37,7 @@ impl FieldDifference {
     }
 }
 
-/// Compares two services as [`super::json::service`] shows them.
+/// Compares two services in the JSON form produced by `super::json::service`.
 pub fn compare_services(from: &Value, to: &Value) -> Vec<FieldDifference> {
     let (from, to) = (declared_fields(from), declared_fields(to));
     let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
@@ -67,13 +68,14 @@ fn flatten(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
                 flatten(&format!("{path}.{key}"), value, found);
             }
         }
-        // No rule lets no client in, while a missing list leaves the rules to the hosts.
+        // An empty access list rejects all clients, while a missing list leaves the rules to each
+        // host, so the two must differ.
         Value::Array(items) if items.is_empty() && path == "postgresql.access" => {
             found.insert(path.to_owned(), "[]".to_owned());
         }
         Value::Array(items) => {
             for (at, item) in items.iter().enumerate() {
-                // An instance is known by its name, wherever it stands.
+                // Key instances by name, so that reordering them is not a difference.
                 let place = match item["name"].as_str() {
                     Some(name) => format!("{path}.{name}"),
                     None => format!("{path}[{at}]"),

@@ -1,4 +1,4 @@
-//! The report of a drill: JSON for programs, and a page for people.
+//! Renders the results of disaster recovery drills as JSON, tables and report pages.
 
 use regent_rpc::convert::drills::{guards_from_proto, step_from_proto};
 use regent_rpc::convert::string_enums::{DrillAction, DrillOutcome};
@@ -12,7 +12,7 @@ use crate::page::{
     format_date_time, format_duration, pluralize,
 };
 
-/// The steps of a plan, in words.
+/// Returns a description of each step of a drill plan.
 pub fn describe_steps(plan: &v1::DrillPlan) -> Vec<String> {
     plan.steps
         .iter()
@@ -20,7 +20,7 @@ pub fn describe_steps(plan: &v1::DrillPlan) -> Vec<String> {
         .collect()
 }
 
-/// RTO and RPO, as far as they were measured.
+/// Returns the measured RTO and RPO in milliseconds. Each is `None` if it was not measured.
 fn measured_rto_rpo(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
     let has_begun = drill.started_revision > 0 || !drill.taken.is_empty();
     let rto = drill
@@ -42,7 +42,7 @@ fn format_optional_ms(value: Option<u64>) -> String {
     value.map_or("-".to_owned(), |ms| format!("{ms} ms"))
 }
 
-/// For programs.
+/// Returns the drill's plan, steps and measurements as JSON.
 pub fn as_json(drill: &v1::Drill) -> Value {
     let (plan, measured) =
         (drill.plan.clone().unwrap_or_default(), drill.measured.clone().unwrap_or_default());
@@ -100,7 +100,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
     })
 }
 
-/// One line for each drill.
+/// Builds a table with one row per drill.
 pub fn table(drills: &[v1::Drill]) -> TextTable {
     let mut table =
         TextTable::new(["drill", "name", "service", "requested", "state", "rto", "rpo", "reason"]);
@@ -129,17 +129,18 @@ fn outcome(drill: &v1::Drill) -> Option<DrillOutcome> {
     drill.outcome().filter(|_| drill.ended_revision > 0)
 }
 
-/// The report as Markdown, for a caller that does not know the cluster.
+/// Renders the drill report as Markdown, without the cluster's name and version.
 pub fn markdown_report(drill: &v1::Drill) -> String {
     report(drill, ReportOrigin::default()).markdown()
 }
 
-/// For people, and for their files.
+/// Builds the human-readable report of a drill.
 pub fn report(drill: &v1::Drill, origin: ReportOrigin) -> ReportPage {
     report_with_history(drill, &[], origin)
 }
 
-/// The same, compared with the earlier runs of its name among `all`.
+/// Builds the report of a drill, including a comparison with the earlier runs of the same drill in
+/// `all`.
 pub fn report_with_history(
     drill: &v1::Drill,
     all: &[v1::Drill],
@@ -179,7 +180,7 @@ pub fn report_with_history(
     page
 }
 
-/// The newest earlier runs of the same name that have taken a step, the newest first.
+/// Returns up to ten earlier runs of the same drill that started and finished, newest first.
 fn earlier_runs<'d>(drill: &v1::Drill, all: &'d [v1::Drill]) -> Vec<&'d v1::Drill> {
     const MAX_RUNS: usize = 10;
     let name =
@@ -206,7 +207,8 @@ fn ran_all_steps(drill: &v1::Drill) -> bool {
     matches!(outcome(drill), Some(DrillOutcome::Passed | DrillOutcome::MissedTarget))
 }
 
-/// Only runs with all their steps compare.
+/// Describes how the RTO changed since the last complete run. Only runs that finished all their
+/// steps are comparable.
 fn rto_trend(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Option<String> {
     let last = earlier.iter().find(|it| ran_all_steps(it) && ran_all_steps(drill))?;
     let ((now, _), (before, _)) = (measured_rto_rpo(drill), measured_rto_rpo(last));
@@ -279,7 +281,7 @@ fn key_figures(
     let (seen, (rto, rpo)) = (drill.measured.clone().unwrap_or_default(), measured_rto_rpo(drill));
     let is_whole = ran_all_steps(drill);
     let figure = |label, meaning, value: Option<u64>, target: Option<u64>| {
-        // A part of a drill can miss a target, and cannot meet it.
+        // An incomplete drill can miss a target, but cannot count as meeting it.
         let is_met = value.zip(target).map(|(ms, most)| ms <= most).filter(|met| is_whole || !met);
         let value = value.map_or("not measured".to_owned(), format_duration);
         KeyFigure::new(&format!("{label}: {meaning}"), value, "").with_target(label, target, is_met)

@@ -1,4 +1,5 @@
-//! Health summaries as screens and as JSON. The leader has judged; this module only words and sorts.
+//! Renders service health summaries as text and JSON. The Raft leader evaluates the health, and
+//! this module only formats and sorts the result.
 
 use regent_core::spec::EngineKind;
 use regent_rpc::convert::string_enums::{
@@ -11,31 +12,36 @@ use serde_json::{Value, json};
 use super::table::TextTable;
 use super::{ids, json, text};
 
-/// Severities, the most urgent first, with the exit codes of Nagios.
+/// The severity names with their Nagios exit codes, most urgent first.
 pub const SEVERITIES: [(&str, u8); 4] =
     [("critical", 2), ("unknown", 3), ("warning", 1), ("ok", 0)];
-/// The overview describes so many services. The loss of a zone must not scroll the table away.
+/// Maximum number of services whose problems the overview describes, so that losing a zone does not
+/// scroll the table off the screen.
 const MAX_DESCRIBED: usize = 10;
-/// Sentences begin in this column.
+/// Indentation of the lines below a service's headline.
 const INDENT: &str = "  ";
 
-/// The place of a severity in [`SEVERITIES`]. A word of a later release counts as unknown.
+/// Returns the index of a severity in `SEVERITIES`. An unrecognized severity from a later release
+/// ranks as `unknown`.
 pub fn severity_rank(severity: &str) -> usize {
     SEVERITIES.iter().position(|(word, _)| *word == severity).unwrap_or(1)
 }
 
-/// A leader of an older release names no engine.
+/// Returns the service's engine. It defaults to PostgreSQL, because a Raft leader on an older
+/// release reports none.
 fn engine(it: &ServiceHealth) -> EngineKind {
     let mut others = [EngineKind::Driver, EngineKind::Exec].into_iter();
     others.find(|engine| engine.word() == it.engine).unwrap_or(EngineKind::Postgres)
 }
 
-/// Whether writes are down or unknown. The first problem is then the cause.
+/// True if writes are down or their status is unknown. In that case, the service's first problem is
+/// the cause.
 fn is_outage(it: &ServiceHealth) -> bool {
     !matches!(it.writes(), Some(WriteAvailability::Ok | WriteAvailability::Follows))
 }
 
-/// The outages with their causes, then one row for each service, and then the problems of the others.
+/// Renders the status of all services: first the outages with their causes, then a table with one
+/// row per service, then the remaining problems.
 pub fn overview(all: &[ServiceHealth]) -> String {
     let mut all: Vec<_> = all.iter().collect();
     all.sort_by_key(|it| severity_rank(&it.severity));
@@ -68,17 +74,17 @@ pub fn overview(all: &[ServiceHealth]) -> String {
     parts.join("\n")
 }
 
-/// One service with its instances.
+/// Renders the health of one service and its instances.
 pub fn service(it: &ServiceHealth) -> String {
     format!("{}\n{}", describe(it), details(it))
 }
 
-/// The same with every problem and every next step, also during an outage.
+/// Like `service`, but shows every problem and suggested action even during an outage.
 pub fn service_in_full(it: &ServiceHealth) -> String {
     format!("{}\n{}", describe_all(it), details(it))
 }
 
-/// The table of the instances, and what a failure would lose.
+/// Renders the table of instances, and the data that a failure would lose.
 fn details(it: &ServiceHealth) -> String {
     let table = match engine(it) {
         EngineKind::Postgres => instance_table(
@@ -110,8 +116,8 @@ fn details(it: &ServiceHealth) -> String {
     parts.join("\n")
 }
 
-/// The table has the first `N` of PostgreSQL's columns, because the later ones mean nothing for other
-/// engines.
+/// Builds the table of instances. Only the first `N` columns are included, because the later ones
+/// apply only to PostgreSQL.
 fn instance_table<const N: usize>(it: &ServiceHealth, headings: [&'static str; N]) -> TextTable {
     let mut table = TextTable::new(headings).fit_to_screen();
     let behind = |name: &str| Vec::from_iter(it.instances.iter().filter(|one| one.relay == name));
@@ -143,7 +149,8 @@ fn instance_table<const N: usize>(it: &ServiceHealth, headings: [&'static str; N
     table
 }
 
-/// The forecast for the loss of the primary's host, with the age of the standbys' trials.
+/// Describes what would happen if the primary's host were lost, and how long ago the standbys'
+/// readiness was tested.
 pub fn next_failover(it: &NextFailover) -> String {
     let what = it.what.as_ref().map_or("", |it| &it.text);
     match it.checked_ms {
@@ -158,7 +165,7 @@ pub fn next_failover(it: &NextFailover) -> String {
     }
 }
 
-/// Whether the service takes writes, in one sentence.
+/// Returns one sentence that states whether the service accepts writes.
 pub fn headline(it: &ServiceHealth) -> String {
     let since = match it.since_exact {
         true => format!(
@@ -180,8 +187,9 @@ pub fn headline(it: &ServiceHealth) -> String {
     }
 }
 
-/// The headline and the problems. During an outage the cause and its fix come first, only critical problems
-/// add a step of their own, and minor problems are only counted.
+/// Renders a service's headline and problems. During an outage, the cause and its fix come first,
+/// other problems get a suggested action only if they are critical, and minor problems are only
+/// counted.
 pub fn describe(it: &ServiceHealth) -> String {
     if !is_outage(it) {
         return describe_all(it);
@@ -208,11 +216,11 @@ pub fn describe(it: &ServiceHealth) -> String {
     format!("{lines}{INDENT}{minor} not shown: regent explain {}\n", it.service)
 }
 
-/// The headline, and each problem with its next step.
+/// Renders a service's headline and every problem with its suggested action.
 fn describe_all(it: &ServiceHealth) -> String {
     let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
     for problem in &it.problems {
-        // The headline has the severity of an outage.
+        // During an outage the headline already conveys the severity, so the prefix is omitted.
         let is_urgent =
             problem.severity == "critical" && it.writes() == Some(WriteAvailability::Ok);
         lines += &format!(
@@ -228,12 +236,12 @@ fn describe_all(it: &ServiceHealth) -> String {
     lines
 }
 
-/// The fact of a problem on one line. It may quote a server or an operator.
+/// Returns a problem's description on one line. The text may quote a server or an operator.
 pub fn problem_text(problem: &Problem) -> String {
     problem.what.as_ref().map(|it| it.text.replace('\n', " ")).unwrap_or_default()
 }
 
-/// A length of time, in at most two units.
+/// Formats a duration in milliseconds with at most two units, such as `3m 20s`.
 pub fn format_duration(ms: u64) -> String {
     match ms / 1_000 {
         _ if ms == 0 => "0s".to_owned(),
@@ -253,12 +261,13 @@ fn format_state_duration(it: &ServiceHealth) -> String {
     format_bounded_duration(!it.since_exact, it.at_ms.saturating_sub(it.since_ms))
 }
 
-/// `None` for a lower bound of zero, which says nothing and would read as "no lag".
+/// Formats replication lag as a time. Returns `None` for a lower bound of zero, which carries no
+/// information and would read as "no lag".
 fn format_lag(lag: Lag) -> Option<String> {
     (!lag.lower_bound || lag.ms > 0).then(|| format_bounded_duration(lag.lower_bound, lag.ms))
 }
 
-/// The same in bytes.
+/// Formats replication lag in bytes. Returns `None` for a lower bound of zero.
 fn format_lag_bytes(lag: Lag) -> Option<String> {
     match lag.lower_bound {
         true => (lag.bytes > 0).then(|| format!(">{}", format_bytes(lag.bytes))),
@@ -274,7 +283,8 @@ fn has_problem(it: &ServiceHealth, code: &str) -> bool {
     it.problems.iter().filter_map(|problem| problem.what.as_ref()).any(|what| what.code == code)
 }
 
-/// A warning is named only if it is about the writes themselves.
+/// Returns the overview's "writes" cell. It identifies a specific warning only if that warning
+/// concerns the writes themselves.
 fn writes_cell(it: &ServiceHealth) -> String {
     match it.writes() {
         Some(WriteAvailability::Ok) if has_problem(it, "health_unprotected") => {
@@ -292,7 +302,8 @@ fn writes_cell(it: &ServiceHealth) -> String {
     }
 }
 
-/// A primary that runs has its region, and any other its state.
+/// Returns the overview's "primary" cell: the primary's name with its region if it is running, or
+/// with its state otherwise.
 fn primary_cell(it: &ServiceHealth) -> String {
     let Some(one) = it.instances.iter().find(|one| one.name == it.primary) else {
         return String::new();
@@ -340,7 +351,7 @@ fn state_cell(one: &Instance) -> String {
     }
 }
 
-/// The failure that a line about data loss supposes.
+/// The hypothetical failure for which data loss is estimated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FailureScenario {
     Primary,
@@ -377,7 +388,8 @@ fn describe_potential_loss(it: &ServiceHealth, lost: FailureScenario) -> String 
     }
 }
 
-/// Why the loss is a standby's lag. Replication is asynchronous only if no synchronous standby would survive.
+/// Explains why a failure would lose the commits that a standby has not received. It blames
+/// asynchronous replication only if no synchronous standby would survive.
 fn potential_loss_reason(it: &ServiceHealth, lost: FailureScenario) -> &'static str {
     let region = |one: &Instance| one.locality.as_ref().map(|place| place.region.clone());
     let home = it.instances.iter().find(|one| one.name == it.primary).and_then(region);
@@ -393,7 +405,8 @@ fn potential_loss_reason(it: &ServiceHealth, lost: FailureScenario) -> &'static 
     }
 }
 
-/// A problem for programs. A leader of an older release gives only the severity and the sentences.
+/// Returns a problem as JSON. A Raft leader on an older release provides only the severity and the
+/// descriptive text.
 pub fn problem_as_json(it: &Problem) -> Value {
     let [what, next] = [&it.what, &it.next].map(|reason| reason.as_ref().map(json::reason));
     let [code, instance, runbook] =
@@ -412,7 +425,7 @@ pub fn problem_as_json(it: &Problem) -> Value {
     })
 }
 
-/// A summary for programs.
+/// Returns a service's health summary as JSON.
 pub fn as_json(it: &ServiceHealth) -> Value {
     let lag = |it: Lag| json!({ "ms": it.ms, "bytes": it.bytes, "lower_bound": it.lower_bound });
     let exposure = |it: &Exposure| json!({ "kind": it.kind, "lag": it.lag.map(lag) });

@@ -1,11 +1,11 @@
-//! Epochs and localities as JSON.
+//! Converts epochs and localities (region, zone and host) to JSON.
 
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::text;
 
-/// An epoch: both parts, and the text that people and programs compare by eye.
+/// Returns an epoch as JSON, with its incarnation, its revision and its text form.
 pub fn epoch(epoch: &Option<v1::Epoch>) -> Value {
     epoch.as_ref().map_or(Value::Null, |epoch| {
         json!({
@@ -16,7 +16,7 @@ pub fn epoch(epoch: &Option<v1::Epoch>) -> Value {
     })
 }
 
-/// Where something runs.
+/// Returns a locality's region, zone and host as JSON.
 pub fn locality(locality: &Option<v1::Locality>) -> Value {
     let part = locality.clone().unwrap_or_default();
     json!({ "region": part.region, "zone": part.zone, "host": part.host })

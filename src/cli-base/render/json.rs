@@ -1,4 +1,5 @@
-//! The JSON form of what nodes answer: stable names, numbers in the unit that the name says.
+//! Converts the coordinators' responses to the JSON that `-o json` prints. Field names are stable,
+//! and include the unit where there is one.
 
 use regent_core::spec::KeyValue;
 use regent_rpc::convert::topology::policy_display_values;
@@ -8,7 +9,8 @@ use serde_json::{Value, json};
 pub use super::ids::{epoch, locality};
 use super::text;
 
-/// Which state an answer was read from.
+/// Returns as JSON the stamp of a response, which identifies the coordinator and the state revision
+/// that the response was read from.
 pub fn stamp(stamp: &Option<v1::Stamp>) -> Value {
     stamp.as_ref().map_or(Value::Null, |stamp| {
         json!({
@@ -21,8 +23,8 @@ pub fn stamp(stamp: &Option<v1::Stamp>) -> Value {
     })
 }
 
-/// A proclaimed value: as text where it is text, else in hexadecimal under another name, so that a
-/// program never mistakes one for the other.
+/// Returns the JSON key and value for the data that an election's leader has published. Data that
+/// is not UTF-8 is hex-encoded under a different key, so that scripts cannot mistake it for text.
 fn election_value_field(bytes: &[u8]) -> (&'static str, Value) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("value", Value::from(text)),
@@ -30,7 +32,7 @@ fn election_value_field(bytes: &[u8]) -> (&'static str, Value) {
     }
 }
 
-/// One election.
+/// Returns an election, with its lease holder and waiting candidates, as JSON.
 pub fn election(election: &v1::Election) -> Value {
     let holder = election.holder.as_ref().map(|holder| {
         let (name, value) = election_value_field(&holder.value);
@@ -69,7 +71,7 @@ pub fn election(election: &v1::Election) -> Value {
     })
 }
 
-/// One member.
+/// Returns a member of the coordinator cluster as JSON.
 pub fn member(member: &v1::Member) -> Value {
     json!({
         "id": member.id,
@@ -83,7 +85,7 @@ pub fn member(member: &v1::Member) -> Value {
     })
 }
 
-/// One node's own view of itself and the cluster.
+/// Returns one coordinator's view of itself and the cluster as JSON.
 pub fn status(status: &v1::StatusResponse) -> Value {
     let node = status.node.clone().unwrap_or_default();
     let timing = status.timing.unwrap_or_default();
@@ -128,7 +130,7 @@ pub fn status(status: &v1::StatusResponse) -> Value {
     })
 }
 
-/// One service.
+/// Returns a service's declaration and state as JSON.
 pub fn service(service: &v1::Service) -> Value {
     let spec = service.spec.clone().unwrap_or_default();
     let instances: Vec<Value> = spec
@@ -190,7 +192,7 @@ fn parameters(parameters: &[v1::Parameter]) -> Value {
     parameters.iter().map(|it| (it.name.clone(), Value::from(it.value.clone()))).collect()
 }
 
-/// Settings of a service's PostgreSQL servers.
+/// Returns a service's PostgreSQL settings as JSON.
 fn settings(settings: &v1::PostgresSettings) -> Value {
     let instances = settings.instances.iter().map(|own| {
         json!({
@@ -208,7 +210,7 @@ fn settings(settings: &v1::PostgresSettings) -> Value {
     })
 }
 
-/// Work on the instances of a service.
+/// Returns a maintenance task on a service's instances, such as a restart or a reload, as JSON.
 pub fn work(work: &v1::Work) -> Value {
     json!({
         "id": work.id,
@@ -224,7 +226,8 @@ pub fn work(work: &v1::Work) -> Value {
     })
 }
 
-/// A reason: its code, its fields and its sentence. A text from outside has the code `null`.
+/// Returns a reason's code, fields and message as JSON. The code is `null` for free text that
+/// Regent did not generate.
 pub fn reason(reason: &v1::Reason) -> Value {
     let code = (!reason.code.is_empty()).then_some(&reason.code);
     json!({ "code": code, "fields": reason_fields(reason), "text": reason.text })
@@ -245,7 +248,7 @@ fn reason_field(field: &v1::ReasonField) -> Value {
     }
 }
 
-/// One audit record.
+/// Returns an audit record as JSON.
 pub fn audit(record: &v1::AuditRecord) -> Value {
     json!({
         "number": record.number,

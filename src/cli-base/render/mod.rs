@@ -1,4 +1,5 @@
-//! What is printed: tables for people, JSON for programs, one notion of "colour or not".
+//! Prints command output as tables for operators or as JSON for scripts, and decides when to use
+//! colour.
 
 pub mod approval_request;
 mod candidates;
@@ -32,18 +33,18 @@ pub enum OutputFormat {
     Toml,
 }
 
-/// The value of `-o`. For `backup`, `-o FILE` names a file instead of a format: this verb has only
-/// a remark to print, and people expect `-o` to take a file.
+/// The value of the `-o` option. It is normally a format, but `backup` also accepts a file name,
+/// because it prints only a short message and users expect `-o FILE` to work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OutputOption {
-    /// A format.
+    /// An output format.
     Format(OutputFormat),
-    /// A file; only `backup` takes one.
+    /// An output file, which only `backup` accepts.
     File(std::path::PathBuf),
 }
 
 impl OutputOption {
-    /// A format, or else the name of a file.
+    /// Parses `table` and `json` as formats, and anything else as a file name.
     pub fn parse(text: &str) -> Result<Self, std::convert::Infallible> {
         Ok(match <OutputFormat as clap::ValueEnum>::from_str(text, false) {
             Ok(format @ (OutputFormat::Table | OutputFormat::Json)) => Self::Format(format),
@@ -51,7 +52,7 @@ impl OutputOption {
         })
     }
 
-    /// How results are printed.
+    /// Returns the selected format, or the default format if `-o` specifies a file.
     pub fn format(&self) -> OutputFormat {
         match self {
             Self::Format(format) => *format,
@@ -60,21 +61,20 @@ impl OutputOption {
     }
 }
 
-/// Where a verb prints. Results go to stdout, everything else to stderr, so that a pipe only ever
-/// sees results.
+/// Prints a command's output. Results go to stdout and everything else to stderr, so that a pipe
+/// receives only results.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
-    /// Which format was asked for.
+    /// The format selected with `-o`.
     pub format: OutputFormat,
 }
 
 impl Output {
-    /// Whether programs read the output.
     pub fn is_json(self) -> bool {
         self.format == OutputFormat::Json
     }
 
-    /// Prints one result: `json` for programs, `table` for people.
+    /// Prints one result, calling `json` or `table` depending on the selected format.
     pub fn print(self, json: impl FnOnce() -> Value, table: impl FnOnce() -> String) {
         match self.format {
             OutputFormat::Json => print_line(&json().to_string()),
@@ -84,7 +84,7 @@ impl Output {
         }
     }
 
-    /// As [`Self::value`], with colour and line breaks on a terminal.
+    /// Like `Self::print`, but adds colour and line wrapping when stdout is a terminal.
     pub fn print_styled(self, json: impl FnOnce() -> Value, text: impl FnOnce() -> String) {
         if self.is_json() || !std::io::stdout().is_terminal() {
             return self.print(json, text);
@@ -92,7 +92,7 @@ impl Output {
         print_line(&terminal::styled(&sanitize(&text()), terminal::has_colour()));
     }
 
-    /// Prints a script or a file, in which each character counts.
+    /// Prints the contents of a script or file without replacing control characters.
     pub fn print_verbatim(self, json: impl FnOnce() -> Value, text: impl FnOnce() -> String) {
         print_line(if self.is_json() { json().to_string() } else { text() }.trim_end_matches('\n'));
     }
@@ -102,10 +102,10 @@ impl Output {
         self.print(json, || table().to_string());
     }
 
-    /// A remark for people; programs do not see it.
+    /// Prints a remark to stderr, unless the output format is JSON.
     pub fn note(self, text: &str) {
         if !self.is_json() {
-            // A closed stderr is no reason to fail: the remark was a courtesy.
+            // The remark is optional, so a closed stderr is not an error.
             let _ = writeln!(std::io::stderr(), "{}", sanitize(text));
         }
     }
@@ -117,24 +117,26 @@ impl Output {
         let _ = writeln!(std::io::stderr(), "{text}");
     }
 
-    /// Whether a progress bar would be seen by a person.
+    /// True if a progress bar should be shown: stderr is a terminal and the format is not JSON.
     pub fn shows_progress(self) -> bool {
         !self.is_json() && std::io::stderr().is_terminal()
     }
 }
 
-/// Whether a terminal would obey this character instead of showing it. Some reverse the text that follows.
+/// True if a terminal would interpret this character instead of displaying it. This includes
+/// characters that reverse the text direction.
 pub fn is_terminal_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Names of tables, reasons and messages of servers come from other people.
+/// Replaces terminal control characters other than newline and tab, because table names, reasons
+/// and server messages are untrusted.
 fn sanitize(text: &str) -> String {
     text.replace(|c| is_terminal_control(c) && !matches!(c, '\n' | '\t'), "\u{fffd}")
 }
 
-/// Writes one line to stdout. A reader that went away (`| head`) ends the program quietly, as with
-/// any tool of a pipeline.
+/// Writes one line to stdout. If the write fails, as after `| head` exits, the program exits
+/// silently like other pipeline tools.
 fn print_line(text: &str) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{text}").and_then(|()| out.flush()).is_err() {

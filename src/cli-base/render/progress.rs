@@ -1,4 +1,5 @@
-//! Progress of anything that can take long: a bar on a terminal, nothing in a pipe or for programs.
+//! Progress bars and spinners for long-running work. They are shown only on a terminal, and never
+//! with JSON output.
 
 use std::time::{Duration, Instant};
 
@@ -6,25 +7,26 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Output;
 
-/// How often a bar of seconds, or one that only turns, is drawn.
+/// Redraw interval of spinners and time-based progress bars.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A bar that is not shown.
+/// Returns a progress bar that is never displayed.
 pub fn hidden() -> ProgressBar {
     ProgressBar::hidden()
 }
 
-/// A bar over `total` bytes.
+/// Returns a progress bar for transferring `total` bytes.
 pub fn byte_bar(out: Output, what: &str, total: u64) -> ProgressBar {
     bar(out, total, &format!("{what} {{bar:30}} {{bytes}} of {{total_bytes}} ({{bytes_per_sec}})"))
 }
 
-/// A bar over `total` things.
+/// Returns a progress bar for processing `total` items.
 pub fn count_bar(out: Output, what: &str, total: u64) -> ProgressBar {
     bar(out, total, &format!("{what} {{bar:30}} {{pos}} of {{len}} {{msg}}"))
 }
 
-/// Seconds of something that takes `whole`, however it goes. Gone when dropped.
+/// Shows a progress bar that counts elapsed seconds up to `whole`, until the returned guard is
+/// dropped.
 pub fn timed_bar(out: Output, what: &str, whole: Duration) -> ProgressGuard {
     let bar = count_bar(out, what, whole.as_secs());
     if bar.is_hidden() {
@@ -40,7 +42,8 @@ pub fn timed_bar(out: Output, what: &str, whole: Duration) -> ProgressGuard {
     ProgressGuard { bar, task: Some(task) }
 }
 
-/// A spinner for work of unknown length, with the time so far. Gone when dropped.
+/// Shows a spinner with the elapsed time for work of unknown length, until the returned guard is
+/// dropped.
 pub fn spinner(out: Output, what: &str) -> ProgressGuard {
     if !out.shows_progress() {
         return ProgressGuard { bar: hidden(), task: None };
@@ -53,14 +56,14 @@ pub fn spinner(out: Output, what: &str) -> ProgressGuard {
     ProgressGuard { bar, task: None }
 }
 
-/// A bar that moves by itself, until this is dropped.
+/// A self-updating progress bar or spinner that is cleared when this guard is dropped.
 pub struct ProgressGuard {
     bar: ProgressBar,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
 impl ProgressGuard {
-    /// Says what is being waited for now.
+    /// Replaces the message shown next to the progress bar or spinner.
     pub fn set_message(&self, what: &str) {
         self.bar.set_message(what.to_owned());
     }

@@ -1,4 +1,4 @@
-//! Roles, operations and facts, for programs and for people.
+//! Renders a service's replication roles, operations and instance reports as JSON and as text.
 
 use regent_core::decide::summary::MAX_REPORT_AGE_MS;
 use regent_rpc::convert::observe::backlog_bytes;
@@ -13,12 +13,12 @@ use super::table::TextTable;
 use super::text;
 use crate::duration;
 
-/// Who began an operation.
+/// Returns the display name of whoever started the operation.
 pub fn initiator(row: &v1::Operation) -> &str {
     if row.by == "node/cluster" { "Regent (automatic)" } else { &row.by }
 }
 
-/// A position in the WAL as PostgreSQL prints it.
+/// Formats an LSN as PostgreSQL prints it.
 fn format_lsn(end: u64) -> String {
     format!("{:X}/{:X}", end >> 32, end & 0xffff_ffff)
 }
@@ -40,7 +40,7 @@ fn sync_set_json(set: Option<&v1::SyncSet>) -> Value {
     )
 }
 
-/// What an instance is to be, as one phrase.
+/// Describes an instance's desired role in one phrase.
 fn desired_role_text(directive: Option<&v1::Directive>) -> String {
     use v1::directive::Order as O;
     match directive.and_then(|directive| directive.order.as_ref()) {
@@ -80,7 +80,7 @@ fn instance_row(row: &v1::RoleInstance) -> Value {
     })
 }
 
-/// A role for programs.
+/// Returns a service's role state as JSON: its primary, synchronous standbys and open fence.
 pub fn role_json(role: &v1::Role) -> Value {
     let fence = role.fence.as_ref().map(|fence| {
         let receipts = fence.receipts.iter().map(|row| {
@@ -121,7 +121,7 @@ pub fn role_json(role: &v1::Role) -> Value {
     })
 }
 
-/// An operation for programs.
+/// Returns an operation, such as a failover, as JSON.
 pub fn operation_json(row: &v1::Operation) -> Value {
     let loss = |loss: &Option<v1::Loss>| {
         let loss = loss.unwrap_or_default();
@@ -180,7 +180,7 @@ fn condition(condition: &v1::Condition) -> Value {
     })
 }
 
-/// A declared instance with what is known of it, for programs.
+/// Returns a declared instance and its latest report as JSON.
 pub fn instance_json(view: &v1::InstanceView) -> Value {
     let fact = view.fact.as_ref().map(|fact| {
         let seen = fact.observation.clone().unwrap_or_default();
@@ -215,11 +215,13 @@ pub fn instance_json(view: &v1::InstanceView) -> Value {
     })
 }
 
-/// What one line says of a role's trouble; empty: none.
+/// Summarizes the problems with a service's role state on one line. The result is empty if there
+/// are none.
 pub fn role_warnings(role: &v1::Role) -> String {
     let mut notes = Vec::new();
     if !role.holder.is_empty() && !role.holder_live {
-        // protocol.md K: unfenced, and with standbys to acknowledge, it goes on by certificates.
+        // An unfenced primary with synchronous standbys continues in failsafe mode, under the
+        // quorum confirmation rule (K1).
         let standbys = role.set.as_ref().filter(|set| set.k > 0 && role.fence.is_none());
         notes.push(match standbys {
             Some(_) => {
@@ -238,7 +240,8 @@ pub fn role_warnings(role: &v1::Role) -> String {
     if let Some(fence) = &role.fence {
         notes.push(format!("{} {} is in progress", fence.kind, fence.operation));
     }
-    // `approvals show` also has a denied request, which `approvals list` omits.
+    // Point to `approvals show`, because it also shows a denied request, which `approvals list`
+    // omits.
     if role.phase() == Phase::Approval {
         let (id, service) = (role.operation, &role.service);
         notes.push(format!("operation {id} is waiting: see `regent approvals show {service}`"));
@@ -255,7 +258,7 @@ pub fn role_warnings(role: &v1::Role) -> String {
     notes.join("; ")
 }
 
-/// Roles of services for people.
+/// Builds a table with each service's primary, epoch, synchronous standbys and current operation.
 pub fn roles_table(roles: &[v1::Role]) -> TextTable {
     let mut table = TextTable::new(["service", "primary", "epoch", "sync", "operation", "note"])
         .fit_to_screen();
@@ -281,12 +284,13 @@ pub fn is_role_change(row: &v1::Operation) -> bool {
     matches!(row.kind(), OperationKind::Failover | OperationKind::Switchover)
 }
 
-/// A cluster below feature level 18 keeps no time for some stages.
+/// Formats the start time of a phase. The result is empty if the time is unknown, which happens for
+/// some phases below feature level 18.
 fn phase_start_text(began: &v1::PhaseBegan) -> String {
     if began.at_ms == 0 { String::new() } else { text::timestamp(began.at_ms) }
 }
 
-/// Operations for people.
+/// Builds a table with one row per operation.
 pub fn operations_table(rows: &[v1::Operation]) -> TextTable {
     let mut table =
         TextTable::new(["service", "id", "kind", "phase", "from", "to", "began", "why"])
@@ -317,7 +321,7 @@ pub fn operations_table(rows: &[v1::Operation]) -> TextTable {
     table
 }
 
-/// One operation for people.
+/// Renders the details and phase history of one operation.
 pub fn operation_text(row: &v1::Operation) -> String {
     let mut head = TextTable::pairs().fit_to_screen();
     let of = if row.service.is_empty() { String::new() } else { format!(" of {}", row.service) };
@@ -403,7 +407,7 @@ fn or_dash(name: &str) -> &str {
     if name.is_empty() { "-" } else { name }
 }
 
-/// What a primary said last, for programs.
+/// Returns the primary's last lease renewal as JSON.
 pub fn last_renewal_json(renewal: &v1::LastRenewal) -> Value {
     let report = renewal.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
@@ -424,7 +428,7 @@ pub fn last_renewal_json(renewal: &v1::LastRenewal) -> Value {
     })
 }
 
-/// What a primary said last, for people.
+/// Renders the primary's last lease renewal as text.
 pub fn last_renewal_text(renewal: &v1::LastRenewal) -> String {
     const NO_PROOF: &str = "an expired lease does not prove that the primary has stopped";
     let report = renewal.report.clone().unwrap_or_default();
@@ -475,13 +479,14 @@ pub fn last_renewal_text(renewal: &v1::LastRenewal) -> String {
     head.to_string()
 }
 
-/// An old report is not shown as the present.
+/// Returns the instance's last observation only if it is recent, so that stale data is not shown as
+/// current.
 fn recent_observation(view: &v1::InstanceView) -> Option<&v1::Observation> {
     let fact = view.fact.as_ref()?;
     fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= MAX_REPORT_AGE_MS)
 }
 
-/// Instances with their last reports and their orders.
+/// Builds a table of instances with their last reports and desired roles.
 pub fn instances_table(views: &[v1::InstanceView]) -> TextTable {
     let mut table =
         TextTable::new(["instance", "runs", "report", "last position", "order", "armed"])
@@ -503,7 +508,7 @@ pub fn instances_table(views: &[v1::InstanceView]) -> TextTable {
     table
 }
 
-/// One line for each instance that is at a step or has a problem.
+/// Returns one line for each instance that is busy with a step or has a problem.
 pub fn instance_notes(views: &[v1::InstanceView]) -> String {
     let line = |view: &v1::InstanceView| {
         let slow = recent_observation(view).map(fence_budget_advice).unwrap_or_default();
@@ -518,7 +523,7 @@ pub fn instance_notes(views: &[v1::InstanceView]) -> String {
     views.iter().filter_map(line).collect()
 }
 
-/// What impairs instances, for people; empty: nothing does.
+/// Builds a table of the conditions that impair instances, or returns `None` if there are none.
 pub fn conditions_table(views: &[v1::InstanceView]) -> Option<TextTable> {
     let mut table =
         TextTable::new(["instance", "impaired by", "for", "cause and fix"]).fit_to_screen();
@@ -533,7 +538,8 @@ pub fn conditions_table(views: &[v1::InstanceView]) -> Option<TextTable> {
     found.then_some(table)
 }
 
-/// What ends the instance if its agent does not, the strongest last (protocol.md E1, A3).
+/// Lists the mechanisms that kill the instance if its agent fails to, strongest last. See the
+/// process containment rule (E1) and the fencer liveness assumption (A3).
 fn kill_mechanisms_text(row: &v1::RoleInstance, seen: Option<&v1::Observation>) -> String {
     let mut armed = vec![if row.armed { "yes" } else { "weak" }];
     armed.extend(seen.filter(|seen| seen.watchdog_ms > 0).map(|_| "watchdog"));
@@ -545,7 +551,8 @@ fn kill_mechanisms_text(row: &v1::RoleInstance, seen: Option<&v1::Observation>) 
     armed.join(", ")
 }
 
-/// What to do if the fence budget is less than twice the slowest fence (protocol.md C6).
+/// Returns advice to raise `fence_budget_ms` if it is less than twice the slowest observed kill,
+/// and an empty string otherwise. That budget is part of the lease timing budget rule (C6).
 fn fence_budget_advice(seen: &v1::Observation) -> String {
     let (slowest_ms, budget_ms) = (seen.slowest_fence_ms, seen.fence_budget_ms);
     if slowest_ms.saturating_mul(2) <= budget_ms {
@@ -558,7 +565,7 @@ fn fence_budget_advice(seen: &v1::Observation) -> String {
     )
 }
 
-/// Receipts of the open fence, for people.
+/// Builds a table of the fence acknowledgements received for the open fence.
 pub fn fence_acks_table(fence: &v1::RoleFence) -> TextTable {
     let mut table = TextTable::new(["confirmed by", "proof", "position"]);
     for row in &fence.receipts {
@@ -572,7 +579,8 @@ pub fn fence_acks_table(fence: &v1::RoleFence) -> TextTable {
     table
 }
 
-/// Only PostgreSQL has timelines.
+/// Formats a replication position, adding the timeline only for PostgreSQL, because other engines
+/// have none.
 fn position_text(at: v1::Position) -> String {
     let end =
         super::candidates::format_position(regent_rpc::convert::role::position_from_proto(at));

@@ -1,14 +1,14 @@
-//! Plain tables: columns as wide as their widest cell, two spaces between, no lines. They can be
-//! read, and cut up by awk.
+//! Renders plain text tables that are easy to read and to split with awk. Each column is as wide as
+//! its widest cell, with two spaces between columns and no borders.
 
 use std::fmt;
 
-/// The width of a screen.
+/// Assumed screen width in characters.
 pub const SCREEN_WIDTH: usize = 100;
-/// A sentence in a narrower column is hard to read.
+/// Minimum width of a wrapped column, because sentences in a narrower one are hard to read.
 const MIN_WRAPPED_WIDTH: usize = 24;
 
-/// A table being filled.
+/// A plain text table, built row by row and printed through `Display`.
 #[derive(Clone, Debug, Default)]
 pub struct TextTable {
     head: Vec<String>,
@@ -17,18 +17,19 @@ pub struct TextTable {
 }
 
 impl TextTable {
-    /// A table with these column titles.
+    /// Creates a table with these column titles.
     pub fn new<const N: usize>(head: [&str; N]) -> Self {
         Self { head: head.iter().map(|title| title.to_uppercase()).collect(), ..Self::default() }
     }
 
-    /// A list of `name  value` lines without titles.
+    /// Creates a table without a header, for name and value pairs.
     pub fn pairs() -> Self {
         Self::default()
     }
 
-    /// Keeps the table within [`WIDTH`]. The last column that has room breaks between words, and later
-    /// columns move below their row. Each further line of a row begins with a space. A word is never cut.
+    /// Limits the table to the screen width. The last column that fits wraps between words, and
+    /// later columns move below their row. Continuation lines begin with a space, and words are
+    /// never split.
     #[must_use]
     pub fn fit_to_screen(self) -> Self {
         Self { is_fitted: true, ..self }
@@ -39,14 +40,14 @@ impl TextTable {
         self.rows.push(cells.map(|cell| sanitize_cell(&cell)).to_vec());
     }
 
-    /// Adds a `name  value` line.
+    /// Adds a row with a name and a value.
     pub fn pair(&mut self, name: &str, value: impl fmt::Display) {
         self.row([name.to_owned(), value.to_string()]);
     }
 }
 
-/// Control characters of a cell (names and values come from other people) must not reach the
-/// terminal.
+/// Replaces control characters, because cell contents are untrusted and must not control the
+/// terminal. An empty cell becomes `-`.
 fn sanitize_cell(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
@@ -87,7 +88,8 @@ impl fmt::Display for TextTable {
     }
 }
 
-/// Writes `text` behind `start`, and its further lines below its first word.
+/// Writes `start` followed by `text`, wrapping at `limit` and aligning continuation lines with the
+/// first word of `text`.
 fn write_wrapped(f: &mut fmt::Formatter<'_>, start: &str, text: &str, limit: usize) -> fmt::Result {
     let indent = start.chars().count();
     let (mut line, mut width) = (start.to_owned(), indent);

@@ -1,8 +1,10 @@
-//! Colour and line breaks for a terminal. A pipe gets neither, so that `grep` finds whole sentences.
+//! Adds colour and line wrapping to terminal output. Piped output gets neither, so that `grep`
+//! finds whole sentences.
 
 use super::table::SCREEN_WIDTH;
 
-/// Words that stand out, with their SGR codes. Colour only repeats what the word says.
+/// Words to highlight, with their ANSI SGR colour codes. Colour never carries information that the
+/// word does not.
 const HIGHLIGHTED_WORDS: [(&str, &str); 6] = [
     ("DOWN", "1;31"),
     ("UNKNOWN", "1;33"),
@@ -18,7 +20,7 @@ pub(super) fn has_colour() -> bool {
         && std::env::var_os("TERM").is_some_and(|it| it != "dumb")
 }
 
-/// Breaks long sentences between words, and colours [`WORDS`]. Rows of tables stay whole.
+/// Wraps long lines between words and highlights status words. Table rows are never wrapped.
 pub(super) fn styled(text: &str, has_colour: bool) -> String {
     let mut lines = Vec::new();
     for line in text.lines() {

@@ -1,14 +1,14 @@
-//! Small things as text: epochs, localities, instants, hashes, words.
+//! Formats small values as text: epochs, localities, timestamps, hashes and enum names.
 
 use jiff::Timestamp;
 use regent_rpc::pb::v1;
 
-/// `<incarnation>.<revision>`, as in logs and in `REGENT_EPOCH`.
+/// Formats an epoch as `<incarnation>.<revision>`, the form used in logs and in `REGENT_EPOCH`.
 pub fn epoch(epoch: &v1::Epoch) -> String {
     format!("{}.{}", epoch.incarnation, epoch.revision)
 }
 
-/// `region/zone/host`, without the parts that are empty.
+/// Formats a locality as `region/zone/host`, omitting empty parts.
 pub fn locality(locality: &Option<v1::Locality>) -> String {
     let Some(place) = locality else { return String::new() };
     let parts = [&place.region, &place.zone, &place.host];
@@ -17,28 +17,28 @@ pub fn locality(locality: &Option<v1::Locality>) -> String {
     known.join("/")
 }
 
-/// An instant of a wall clock, in UTC.
+/// Formats a Unix time in milliseconds as a UTC timestamp.
 pub fn timestamp(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     at.map_or_else(|| format!("{at_ms} ms since 1970"), |at| at.to_string())
 }
 
-/// The same, to the second.
+/// Formats a Unix time in milliseconds as a UTC timestamp, truncated to whole seconds.
 pub fn timestamp_to_second(at_ms: u64) -> String {
     timestamp(at_ms / 1_000 * 1_000)
 }
 
-/// Hours of each week.
+/// Formats a weekly time window: its days, start time, end time and time zone.
 pub fn weekly_window(it: &v1::Weekly) -> String {
     format!("{} {} to {} {}", it.days.join(","), it.from, it.to, it.time_zone)
 }
 
-/// Bytes in hexadecimal.
+/// Formats bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Reads hexadecimal; `None` when it is not.
+/// Decodes a hexadecimal string, or returns `None` if it is invalid.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
     if !text.is_ascii() || !text.len().is_multiple_of(2) {
         return None;
@@ -46,7 +46,8 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
-/// A proclaimed value for people: its text, or its first bytes.
+/// Formats the value published by an election's leader: as text if it is UTF-8, and otherwise as
+/// its first 16 bytes in hexadecimal.
 pub fn election_value(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -54,7 +55,8 @@ pub fn election_value(bytes: &[u8]) -> String {
     }
 }
 
-/// The name of a generated enum's value as people write it: `ACTIVE_PASSIVE` is `active-passive`.
+/// Converts a protobuf enum value's name to kebab case, so that `ACTIVE_PASSIVE` becomes
+/// `active-passive`.
 pub fn kebab_case(name: &str) -> String {
     name.to_lowercase().replace('_', "-")
 }

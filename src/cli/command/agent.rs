@@ -1,5 +1,6 @@
-//! `regent agent`: the sidecar of one database instance, until SIGTERM or Ctrl-C. What it started
-//! goes on running under its fencer.
+//! Implements `regent agent`, which manages one database instance until SIGTERM or Ctrl-C, and its
+//! subcommands. When the agent exits, the database server keeps running under its fencer (the
+//! watchdog process).
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -203,7 +204,7 @@ pub struct InitArgs {
     follow_password_file: Option<PathBuf>,
 }
 
-/// Runs it.
+/// Runs the agent or one of its subcommands.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     match args.verb {
         Some(Verb::Init(args)) => return init(context, args).await,
@@ -278,9 +279,10 @@ async fn serve(
     let ended =
         regent_agent::run(config, program.clone(), tls, async move { stop.recv().await }).await;
     if matches!(ended, Err(StartError::DataReplaced | StartError::FencerOutdated)) {
-        // This writes the lines that are still queued.
+        // Dropping the telemetry handle flushes the queued log lines.
         drop(telemetry);
-        // The process stays, so no service manager adds its delay to the time without writes.
+        // Restart with `exec`, so that a service manager's restart delay does not lengthen the
+        // write outage.
         let again =
             || Err(std::process::Command::new(program).args(std::env::args_os().skip(1)).exec());
         let Err(error) =
@@ -343,7 +345,8 @@ async fn check_postgres_config(
             .caused_by(error)
     })?;
     let mut causes: Vec<String> = found.errors().into_iter().map(str::to_owned).collect();
-    // Only the check refuses this. An agent must start without its hook, or its primary would end.
+    // Only `--check` rejects a missing program. A real start must proceed without its hook, because
+    // the primary would otherwise stop.
     let backup = config.backup.as_ref().and_then(|it| it.program.first());
     for (key, program) in [("hooks.role", config.hooks.role.first()), ("backup.program", backup)] {
         if let Some(program) = program.filter(|it| !hook::can_run(Path::new(it))) {
@@ -399,7 +402,7 @@ fn load_tls<P>(config: &AgentConfig<P>) -> CliResult<std::sync::Arc<Tls>> {
         .map_err(|error| CliError::usage("cannot use the agent's certificate").caused_by(error))
 }
 
-/// The first line of a file that only its owner should read.
+/// Reads a password from the first line of `file`.
 fn read_password(file: &Path) -> CliResult<String> {
     let text = regent_rpc::text::read(file)
         .or_usage(|| format!("cannot read the password in {}", file.display()))?;
@@ -434,7 +437,8 @@ async fn init(context: &CommandContext, args: InitArgs) -> CliResult {
     };
     let options = InitOptions { app, admin };
     let made = if args.if_new {
-        // The first process of a container ignores each signal that it does not handle.
+        // Install signal handlers, because PID 1 in a container ignores every signal that it does
+        // not handle.
         let (mut stop, tls) = (ShutdownSignals::listen()?, load_tls(&config)?);
         let _telemetry = init_logging(&config, "info".to_owned())?;
         tokio::select! {
@@ -457,8 +461,8 @@ async fn init(context: &CommandContext, args: InitArgs) -> CliResult {
         context.out.print(value, || format!("skipped creating a database: {why}"));
         return Ok(());
     }
-    // The database is made, even if its agent could not run yet. The operator is told what to
-    // correct.
+    // The database exists now, so configuration errors do not fail the command. They are listed for
+    // the operator to fix before starting the agent.
     let wrong: Vec<String> = match regent_agent::check(&config).await {
         Ok(found) => found.errors().into_iter().map(str::to_owned).collect(),
         Err(error) => vec![error.to_string()],
@@ -523,7 +527,7 @@ async fn adopt(context: &CommandContext, args: AdoptArgs) -> CliResult {
     ))
 }
 
-/// The survey, for people.
+/// Describes for the operator what the adoption found and did.
 fn adoption_text(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
     let inspection = &adoption.inventory;
     let role = if inspection.is_standby { "standby" } else { "primary" };

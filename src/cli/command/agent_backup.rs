@@ -1,4 +1,5 @@
-//! `regent agent backup`: takes or lists the base backups of a service, on a host of it.
+//! Implements `regent agent backup`, which runs on one of a service's hosts and takes or lists base
+//! backups.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -60,7 +61,7 @@ fn backup_summary(it: &ArchivedBackup) -> String {
     )
 }
 
-/// Passes the warnings of the backup program on.
+/// Prints the backup program's warnings, and a warning if the backup is damaged.
 fn print_warnings(context: &CommandContext, backup: &ArchivedBackup) {
     for warning in &backup.warnings {
         context.out.note(&format!("warning from the backup program: {warning}"));
@@ -103,7 +104,6 @@ async fn test_backup_program(context: &CommandContext, config: &AgentConfig) -> 
     Ok(())
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let config = super::agent::read_config(&args.config)?;
     if args.test {

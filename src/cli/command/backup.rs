@@ -1,8 +1,8 @@
-//! `regent backup-state`: the replicated state and the audit chain in a file, which gets its name only
-//! when it is whole.
+//! Implements `regent backup-state`, which saves the coordinators' replicated state and audit log
+//! to a file. The file gets its final name only when it is complete.
 //!
-//! The state comes first. No problem with the older audit records may keep it from being saved, and
-//! the command names each record that the file lacks.
+//! Saving the state has priority: a problem with older audit records never prevents it. The command
+//! reports every record that the file lacks.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, Write as _};
@@ -76,20 +76,22 @@ impl Args {
     }
 }
 
-/// Takes it.
+/// Takes the backup and prints a summary.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let path = &args.path()?;
     if path.exists() && !args.force {
         return Err(CliError::usage(format!("{} already exists", path.display()))
             .hint("choose another file name, or add --overwrite"));
     }
-    // A wrong key is refused before any node is asked.
+    // Validate the encryption keys before contacting any coordinator.
     backup_encryption::encrypt_command(&args.encrypt_to)?;
     let cluster = ClusterClient::open(&context.globals)?;
     let (header, snapshot) = fetch_state(context, &cluster).await?;
-    // Beside its final place, so that a half-written file never has the name of a backup.
+    // Write to a temporary file next to the target, so that a partial file is never mistaken for a
+    // backup.
     let unfinished = crate::private_file::unfinished_path(path);
-    // A `Draft` may write in place or skip a sync, and a backup must not. `file` keeps the lock.
+    // `Draft` is not used here because it may write in place or skip a sync, which a backup must
+    // not do. `file` holds the lock.
     let file = crate::private_file::create_locked(&unfinished)
         .or_usage(|| cannot_write_message(&unfinished))?;
     let target = UnfinishedBackup { file, path: &unfinished, keys: &args.encrypt_to };
@@ -100,7 +102,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
             .or_internal(|| format!("cannot rename the finished backup to {}", path.display()))?;
         Ok((saved, bytes))
     });
-    // Best effort: the error that matters is the one being returned.
+    // Ignore a failure to remove the temporary file, because the original error matters more.
     let (saved, bytes) = renamed.inspect_err(|_| drop(std::fs::remove_file(&unfinished)))?;
     print_summary(context, path, bytes, &header, &saved);
     Ok(())
@@ -144,7 +146,7 @@ fn cannot_write_message(path: &Path) -> String {
     format!("cannot write {}", path.display())
 }
 
-/// The file before it has its name.
+/// The temporary file to which the backup is written, and the keys to encrypt it with.
 struct UnfinishedBackup<'a> {
     file: File,
     path: &'a Path,
@@ -152,7 +154,7 @@ struct UnfinishedBackup<'a> {
 }
 
 impl UnfinishedBackup<'_> {
-    /// Empties the file, and writes from its start.
+    /// Truncates the file and returns a writer positioned at its start.
     fn begin(&self) -> CliResult<backup_encryption::BackupFileWriter> {
         let encrypter = backup_encryption::encrypt_command(self.keys)?;
         let begun = self.file.try_clone().and_then(|mut file| {
@@ -171,11 +173,12 @@ impl UnfinishedBackup<'_> {
     }
 }
 
-/// The audit records in a backup.
+/// Describes which audit records a finished backup contains.
 struct SavedAuditRecords {
-    /// `None`: this program cannot read the state.
+    /// The audit records that are present and missing. `None` if this binary is too old to decode
+    /// the state.
     coverage: Option<AuditCoverage>,
-    /// Why records are missing, unless the operator asked for that.
+    /// Why records are missing. `None` if none are missing or the operator chose to omit them.
     problem: Option<String>,
 }
 
@@ -206,7 +209,8 @@ async fn save(
     } else if state.feature_level() >= AUDIT_BACKUP_LEVEL {
         let mut sink = target.begin()?;
         let saved = save_with_audit_log(context, cluster, &mut sink, &state, snapshot).await;
-        // This also ends `age`, which must not write into the second attempt.
+        // Finishing also waits for `age` to exit, so that it cannot write into the state-only
+        // fallback below.
         let finished = sink.finish().or_internal(|| cannot_write_message(target.path));
         match saved {
             Ok(saved) => return finished.map(|()| saved),
@@ -245,7 +249,8 @@ async fn save_with_audit_log(
     let failure = copy_records(cluster, &mut writer, |number| bar.set_position(number)).await;
     bar.finish_and_clear();
     let failure = failure?;
-    // Asked last, because the retention moves on during the copy.
+    // Query the oldest retained record last, because the retention policy keeps deleting records
+    // during the copy.
     let kept_from = match writer.lacks_records() {
         true => audit::head(cluster).await.map_or(1, |head| head.kept_from),
         false => 1,
@@ -258,8 +263,8 @@ async fn save_with_audit_log(
     Ok(SavedAuditRecords { coverage: Some(coverage), problem })
 }
 
-/// Copies the records before the window. Where a stream breaks, another node continues it. Returns the
-/// error that ended the copy early, if one did.
+/// Copies the audit records that are older than those in the state snapshot. If a stream breaks,
+/// the copy resumes on another coordinator. Returns the error that ended the copy early, if any.
 async fn copy_records(
     cluster: &ClusterClient,
     writer: &mut StateBackupWriter<'_, impl io::Write>,
@@ -274,7 +279,7 @@ async fn copy_records(
             reached(record.number);
             has_ended = record.number >= last;
             fatal = writer.add(&record_from_proto(record)?).err();
-            // Only an error stops the stream.
+            // Returning an error is the only way to stop the stream.
             match fatal.is_some() || has_ended {
                 true => Err(CliError::internal("the copy has ended")),
                 false => Ok(()),
@@ -325,13 +330,13 @@ fn print_summary(
     );
 }
 
-/// The audit records of a backup, for programs.
+/// Describes as JSON which audit records a backup contains.
 pub fn coverage_json(coverage: &AuditCoverage) -> Value {
     let AuditCoverage { kept_from, last, missing } = coverage;
     json!({ "complete": missing.is_empty(), "kept_from": kept_from, "last": last, "missing": missing })
 }
 
-/// The audit records of a backup, for operators.
+/// Describes as text which audit records a backup contains.
 pub fn coverage_text(coverage: &AuditCoverage) -> String {
     let AuditCoverage { kept_from, last, missing } = coverage;
     let held = match missing.is_empty() {

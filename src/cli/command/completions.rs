@@ -1,4 +1,4 @@
-//! `regent completions SHELL`: a completion script on stdout.
+//! Implements `regent completions SHELL`, which prints a shell completion script to stdout.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -16,7 +16,6 @@ pub struct Args {
     pub shell: Shell,
 }
 
-/// Prints the script.
 pub fn run(_context: &CommandContext, args: &Args) -> CliResult {
     clap_complete::generate(args.shell, &mut Cli::command(), "regent", &mut std::io::stdout());
     Ok(())

@@ -1,6 +1,8 @@
-//! Faults of a node's or an agent's files that do not keep the process from starting.
+//! Finds errors in a coordinator's or an agent's configuration that do not prevent the process from
+//! starting.
 //!
-//! Earlier releases started with such files. So `--check` refuses them, and a start only warns.
+//! Earlier releases accepted such configurations, so a normal start only logs a warning, while
+//! `--check` fails.
 
 use std::path::Path;
 
@@ -16,7 +18,7 @@ pub(super) fn definite_error(text: String) -> TlsDefect {
     TlsDefect { is_certain: true, text }
 }
 
-/// Only a shell expands `~`.
+/// Reports a path that contains `~`, which only a shell would expand.
 fn check_tilde(key: &str, path: &Path) -> Option<TlsDefect> {
     let why = || {
         format!("{key}: {} contains ~, which is not expanded; use an absolute path", path.display())
@@ -30,7 +32,7 @@ fn check_directory(key: &str, path: &Path) -> Option<TlsDefect> {
         .or_else(|| Some(definite_error(format!("{key}: {} is not a directory", file?.display()))))
 }
 
-/// Whether two listeners would need the same port.
+/// Reports an error if two listen addresses would need the same port.
 fn check_port_conflict(keys: &str, one: &str, other: &str) -> Option<TlsDefect> {
     let ((host, port), (other_host, other_port)) = (one.rsplit_once(':')?, other.rsplit_once(':')?);
     let overlap = host == other_host
@@ -40,14 +42,16 @@ fn check_port_conflict(keys: &str, one: &str, other: &str) -> Option<TlsDefect> 
 }
 
 pub(super) fn check_coordinator(config: &NodeConfig, tls: &Tls) -> Vec<TlsDefect> {
-    // Members' addresses are stored, and programs of earlier releases dial them.
+    // Member addresses must not be URLs, because they are stored in the cluster and dialed by
+    // binaries of earlier releases.
     let urls = config.initial_members.iter().filter(|it| it.address.contains('/'));
     let urls = urls.map(|it| {
         definite_error(format!("initial_members: {:?} is a URL; use host:port instead", it.address))
     });
     let members = config.initial_members.iter().map(|it| &it.locality);
     let known: Vec<_> = members.chain([&config.locality]).map(|it| it.region.as_str()).collect();
-    // The file of a node that joins does not say where the other nodes are.
+    // Skip this check for a joining coordinator, whose file does not list the other coordinators'
+    // regions.
     let regions = check_leader_regions(&config.leader_regions, &known)
         .filter(|_| !config.initial_members.is_empty());
     let ports = check_port_conflict(
@@ -66,7 +70,8 @@ pub(super) fn check_coordinator(config: &NodeConfig, tls: &Tls) -> Vec<TlsDefect
         .collect()
 }
 
-/// A node may have joined in another region since. So only a list without any known region is refused.
+/// Reports a preferred leader region that has no initial member. This is a definite error only if
+/// no listed region is known, because a coordinator may have joined in another region later.
 fn check_leader_regions(preferred: &[String], known: &[&str]) -> Option<TlsDefect> {
     let unknown: Vec<_> = preferred.iter().filter(|it| !known.contains(&it.as_str())).collect();
     let text = format!(
@@ -104,7 +109,7 @@ pub(super) fn check_agent(config: &AgentConfig, tls: &Tls) -> Vec<TlsDefect> {
         .collect()
 }
 
-/// For `--check`: fails for the certain ones, and warns of the others.
+/// Handles the findings for `--check`: fails on definite errors, and prints the others as warnings.
 pub(super) fn fail_on_errors(
     context: &CommandContext,
     file: &Path,
@@ -121,7 +126,7 @@ pub(super) fn fail_on_errors(
     if causes.is_empty() { Ok(()) } else { Err(CliError { causes, ..error }) }
 }
 
-/// For a start.
+/// Handles the findings for a normal start, by logging each as a warning.
 pub(super) fn log_warnings(findings: Vec<TlsDefect>) {
     for finding in findings {
         tracing::warn!(problem = finding.text, "the configuration has a problem; starting anyway");

@@ -1,4 +1,5 @@
-//! `regent driver`: the driver for Valkey and Redis, and the check of any driver. Neither asks a cluster.
+//! Implements `regent driver`, which runs the built-in driver for Valkey and Redis, or tests any
+//! driver against the driver contract. Neither subcommand contacts the coordinators.
 
 use std::time::Duration;
 
@@ -38,7 +39,6 @@ pub struct CheckArgs {
     command: Vec<String>,
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Check(args) => check(context, args).await,

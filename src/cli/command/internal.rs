@@ -1,4 +1,5 @@
-//! `regent internal ...`: what Regent's own build, tests and pods ask of the binary.
+//! Implements the hidden `regent internal` commands, which Regent's own build, tests and Kubernetes
+//! pods use.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,6 @@ pub enum Verb {
     },
 }
 
-/// Runs one of them.
 pub fn run(_context: &CommandContext, verb: &Verb) -> CliResult {
     match verb {
         Verb::CliDocs => print!("{}", reference::markdown()),
@@ -43,16 +43,18 @@ pub fn run(_context: &CommandContext, verb: &Verb) -> CliResult {
     Ok(())
 }
 
-/// Runs a verb, and then waits for SIGTERM.
+/// Runs an internal command, and then waits for SIGTERM.
 pub(crate) async fn run_and_wait_for_signal(context: &CommandContext, verb: &Verb) -> CliResult {
-    // The first process of a container loses each signal that comes before its handler.
+    // Install the handler first, because PID 1 in a container loses any signal that arrives before
+    // it has a handler.
     let mut stop = ShutdownSignals::listen()?;
     run(context, verb)?;
     stop.recv().await;
     Ok(())
 }
 
-/// An equal file stays, because `regent agent --container` takes a new file for an upgrade.
+/// Copies this binary into `dir`. An identical file is left untouched, because
+/// `regent agent --container` treats a replaced file as an upgrade.
 fn install(dir: &Path) -> std::io::Result<()> {
     let (program, target) = (std::fs::read(std::env::current_exe()?)?, dir.join("regent"));
     if std::fs::read(&target).is_ok_and(|found| found == program) {
@@ -62,7 +64,8 @@ fn install(dir: &Path) -> std::io::Result<()> {
         .replace(&target, &program)
 }
 
-/// `man` joins the lines of a paragraph, unless they begin with a space. Examples must keep their lines.
+/// Indents each command's examples by one space, because `man` would otherwise join their lines
+/// into a paragraph.
 fn indent_examples(verb: clap::Command) -> clap::Command {
     let help = verb.get_after_help().map(ToString::to_string);
     let verb = verb.mut_subcommands(indent_examples);

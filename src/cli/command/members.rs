@@ -1,4 +1,5 @@
-//! `regent members ...`: which nodes make up the cluster.
+//! Implements `regent members`, which lists and changes the coordinators that form the Raft
+//! cluster, and sets their Raft timing.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::error::CliResult;
 use crate::render::table::TextTable;
 use crate::render::{json, text};
 
-/// How long the leader may take to add what it alone knows to a list.
+/// Time limit for asking the Raft leader how far each member lags.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The verbs.
@@ -107,7 +108,7 @@ impl SetTiming {
         Ok(match self.profile {
             Some(TimingProfileArg::Fast) => Timing::FAST,
             Some(TimingProfileArg::Wan) => Timing::WAN,
-            // One of the two is required.
+            // `None` cannot occur, because clap requires either `--profile` or `--config`.
             Some(TimingProfileArg::Lan) | None => Timing::LAN,
         })
     }
@@ -136,7 +137,6 @@ pub struct AddMemberArgs {
     pub label: String,
 }
 
-/// Runs one of them.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     match verb {
@@ -218,8 +218,8 @@ async fn list(context: &CommandContext, cluster: &ClusterClient) -> CliResult {
     Ok(())
 }
 
-/// The same list with how far behind each member is, which the leader alone knows. Best effort: it
-/// may have an address that cannot be reached from here.
+/// Fetches the member list from the Raft leader, which alone knows each member's lag. Returns
+/// `None` if `answer` already includes the lag or the leader is unreachable from this host.
 async fn list_from_leader(
     cluster: &ClusterClient,
     answer: &v1::ListMembersResponse,

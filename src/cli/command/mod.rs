@@ -1,4 +1,4 @@
-//! The verbs, one file each.
+//! The implementations of the `regent` commands, one module per command.
 
 pub mod agent;
 mod agent_backup;

@@ -1,5 +1,5 @@
-//! `regent recover-quorum`: one survivor of a cluster whose majority is gone for good goes on alone. Says
-//! first what would be kept and lost; only `--yes` acts.
+//! Implements `regent recover-quorum`, which lets one surviving coordinator continue alone after
+//! the majority is permanently lost. Without `--yes`, it only shows what would be kept and lost.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub struct Args {
     pub yes: bool,
 }
 
-/// Looks, and acts if told to.
+/// Shows the effect of the recovery, and performs it if `--yes` is given.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let options = RecoverOptions {
         config: load_coordinator_config(&args.config)?,

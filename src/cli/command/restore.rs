@@ -1,5 +1,5 @@
-//! `regent restore-state`: a backup becomes the first node of a new cluster. Says first what would be;
-//! only `--yes` writes.
+//! Implements `regent restore-state`, which turns a backup into the first coordinator of a new
+//! cluster. Without `--yes`, it only shows what would happen.
 
 use std::fs::File;
 use std::io::Read;
@@ -72,7 +72,7 @@ pub struct Args {
     pub yes: bool,
 }
 
-/// Checks, and writes if told to.
+/// Verifies the backup, and writes the data directory if `--yes` is given.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let options = RestoreOptions {
         backup: args.from.clone(),
@@ -87,7 +87,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let mut opened = crate::backup_encryption::open(&args.from, args.identity.as_deref())?;
     let unreadable = |source| to_cli_error(RestoreError::Read { path: args.from.clone(), source });
     let mut file = File::open(&args.from).map_err(unreadable)?;
-    // An encrypted file is hardly longer than its content.
+    // The file size is close enough for the progress bar, because encryption adds very little.
     let bar =
         progress::byte_bar(context.out, "restore", file.metadata().map_err(unreadable)?.len());
     let backup: &mut (dyn Read + Send) = match &mut opened {
@@ -102,7 +102,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// A wait before the first grants that the cluster accepts.
+/// Checks that the `--hold-grants` wait does not exceed the maximum lease TTL.
 pub fn validate_hold_grants(hold: Duration) -> CliResult<Duration> {
     if hold <= Duration::from_millis(MAX_TTL_MS) {
         return Ok(hold);
@@ -111,12 +111,12 @@ pub fn validate_hold_grants(hold: Duration) -> CliResult<Duration> {
         .because("the maximum is one day, because no lease lasts longer"))
 }
 
-/// Reads a node's configuration for a verb that works on its data directory.
+/// Reads a coordinator's configuration file.
 pub fn load_coordinator_config(path: &std::path::Path) -> CliResult<NodeConfig> {
     NodeConfig::load(path).map_err(|error| config_error(path, error))
 }
 
-/// Every problem of a configuration, each with its fix.
+/// Converts a configuration error into a usage error that lists every problem with its fix.
 pub fn config_error(path: &std::path::Path, error: ConfigError) -> CliError {
     let base = CliError::usage(format!("cannot use {}", path.display()));
     match error {
@@ -127,7 +127,8 @@ pub fn config_error(path: &std::path::Path, error: ConfigError) -> CliError {
     }
 }
 
-/// The principal for the audit chain. There is no certificate here, only the machine's own user.
+/// Returns the identity to record in the audit log. Offline commands use no certificate, so this is
+/// the local operating system user.
 pub fn local_user() -> Principal {
     let user = ["SUDO_USER", "LOGNAME", "USER"].iter().find_map(|name| std::env::var(name).ok());
     Principal::new(AccessRole::Admin, format!("local/{}", user.as_deref().unwrap_or("unknown")))

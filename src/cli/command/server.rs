@@ -1,4 +1,4 @@
-//! `regent server`: one coordinator node, until SIGTERM or Ctrl-C.
+//! Implements `regent server`, which runs one coordinator until SIGTERM or Ctrl-C.
 
 use std::path::PathBuf;
 
@@ -60,7 +60,7 @@ pub struct Args {
 }
 
 impl Args {
-    /// The file with the flags over it.
+    /// Loads the configuration file and applies the command line overrides.
     fn resolve(&self) -> CliResult<NodeConfig> {
         let mut config = load_coordinator_config(&self.config)?;
         if let Some(listen) = &self.listen_grpc {
@@ -77,13 +77,13 @@ impl Args {
     }
 }
 
-/// Checks, or runs the node.
+/// Runs the coordinator, or only validates its configuration if `--check` is given.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let config = args.resolve()?;
     if args.check {
         return check(context, &args, &config);
     }
-    // This comes before the start of the node, so that no signal is missed.
+    // Install the signal handlers before the coordinator starts, so that no signal is missed.
     let mut stop = ShutdownSignals::listen()?;
     let logging = telemetry_config(&args, &config, context.globals.verbose);
     let telemetry = telemetry::init(&logging)
@@ -93,14 +93,15 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     }
     let outcome = regent_node::run::run(config, async move {
         stop.recv().await;
-        // The second signal means it: what is under way is left to the log.
+        // A second signal exits immediately, relying on the Raft log to recover any work in
+        // progress.
         tokio::spawn(async move {
             stop.recv().await;
             std::process::exit(i32::from(crate::error::CliErrorKind::Internal.exit_code()));
         });
     })
     .await;
-    // Flushing traces blocks; its own thread must not delay the end by more than its bound.
+    // Flushing traces blocks, with its own time limit, so it runs on a blocking thread.
     let _ = tokio::task::spawn_blocking(|| telemetry.shutdown()).await;
     outcome.map_err(to_cli_error)
 }

@@ -1,4 +1,10 @@
-//! What an agent keeps on its own disk, fsynced before it acts on it (protocol.md B, D).
+//! The agent state file: everything that an agent must remember across restarts, such as its newest
+//! directive (the desired role that the coordinators sent) and its promise to a fence.
+//!
+//! The agent fsyncs each change before it acts on that change. Otherwise a standby could
+//! acknowledge a fence, restart, forget its promise and reconnect to the old primary, which could
+//! then complete a commit that the new primary does not have. See the directive ordering rule (B2)
+//! and the durable fence acknowledgement rule (D1).
 
 use serde::{Deserialize, Serialize};
 
@@ -9,78 +15,101 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::role::lineage::Lineage;
 use crate::role::{Directive, DirectiveNumber, FenceAckKind, Position};
 
-/// The agent's memory over restarts.
+/// The contents of the agent state file, which the agent keeps on its own disk across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentState {
-    /// Starts of the agent on this disk, heard of or not: orders them before the fencer.
+    /// Number of times that the agent has started on this disk, whether or not the coordinators
+    /// learned of the start. The fencer uses it to recognise the newest agent.
     pub starts: u64,
-    /// Counter of the last start that the log accepted.
+    /// The Raft log's start counter for the last start that it accepted. A mismatch with the log
+    /// reveals that this disk was rolled back.
     pub boot: u64,
-    /// The disk it lies on: made once, with the notebook.
+    /// Identifies the disk on which this file is stored. Generated once, when the file is created.
     pub disk: u64,
-    /// The start whose acceptance was asked for last; written before it is asked.
+    /// Nonce of the most recent start that the agent asked the Raft log to accept. It is written to
+    /// disk before the request is sent.
     pub attempt: Nonce,
-    /// The attempt that `boot` was the answer to.
+    /// Nonce of the last start that the Raft log accepted, the one to which `boot` belongs. If it
+    /// differs from `attempt`, the last request was never answered.
     #[serde(default)]
     pub confirmed: Nonce,
-    /// The directive in force here: the highest ever taken.
+    /// The directive (the desired role from the coordinators) that is in effect: the one with the
+    /// highest number that this agent has ever accepted.
     pub directive: Option<Directive>,
-    /// What was promised under it.
+    /// The promise that this instance made when it acknowledged the fence of the current directive.
+    /// `None` if it has made none.
     #[serde(rename = "pledge")]
     pub promise: Option<FencePromise>,
-    /// The highest epoch this instance has been primary under, or was about to be.
+    /// The highest epoch in which this instance has been the primary, or was about to become it.
     pub led: Epoch,
-    /// It knows of a fence or a refusal since then: no certificate re-arms it (K).
+    /// True if the agent has learned of a fence or of a refused lease renewal, so that another
+    /// instance may be the primary. Confirmations from standbys then no longer let this primary
+    /// continue in failsafe mode (the failsafe latch rule, K2).
     pub latched: bool,
-    /// Commits may wait for no standby, or may have under a set that the present one does not cover yet
-    /// (D, degraded): a certificate proves nothing then, and a lapse does (OUT (b)).
+    /// True if commits may currently wait for no standby (degraded replication), or if such commits
+    /// may not have reached the current synchronous standbys yet.
+    ///
+    /// A completed commit then does not show that standbys still follow this primary, so it cannot
+    /// justify failsafe mode. Instead, the expiry of the lease counts as proof that the primary is
+    /// fenced (the fencing proof rule, D2, case b).
     #[serde(default)]
     pub unprotected: bool,
-    /// The names under which the instances stream (D18).
+    /// The name under which each instance streams WAL (the replication stream identity rule, D18).
     #[serde(default)]
     pub stream_names: StreamNames,
-    /// The epoch in which this instance holds without witnesses under an armed fencer, and its host (K8).
+    /// The epoch in which this primary uses failsafe mode without any witness standby, under a
+    /// fencer that is guaranteed to kill it, and the id of the host on which it does so. Only that
+    /// same host can later prove that the primary has stopped (the witness fencing rule, K8).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_on: Option<(Epoch, u64)>,
-    /// The histories of a database behind a driver. A restored log may know fewer.
+    /// The replication histories of a driver-managed database. The agent keeps its own copy,
+    /// because a Raft log that was restored from a backup may know fewer histories.
     #[serde(default, skip_serializing_if = "Lineage::is_empty")]
     pub lineage: Lineage,
-    /// What the next start needs to continue a hold or a pause without the coordinators (K10).
+    /// The state that a restarted agent needs to continue failsafe mode or a pause without the
+    /// coordinators (the failsafe state persistence rule, K10).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<Box<HoldRecord>>,
 }
 
-/// A promise, kept over restarts until a higher directive ends it.
+/// An instance's durable promise to stay as it reported in its fence acknowledgement, for example
+/// stopped or detached from the old primary. The promise survives restarts, and only a newer
+/// directive releases it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencePromise {
-    /// To which fence.
+    /// The id of the fence that the instance has acknowledged.
     pub fence: Revision,
-    /// What is proved.
+    /// The state that the instance has reached, such as detached or stopped.
     pub proof: FenceAckKind,
-    /// With which flushed end.
+    /// The end of the instance's flushed WAL. `None` if the acknowledgement reports no position.
     pub position: Option<Position>,
-    /// Whether the end of every process was seen.
+    /// True if the exit of every server process was confirmed, and not merely assumed because none
+    /// was found.
     pub is_proven: bool,
 }
 
-/// What becomes of a directive that arrives.
+/// How a directive from the coordinators compares with the one that the agent has already accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirectiveOutcome {
-    /// It is new: to be persisted before anything else is done.
+    /// The directive is new. The agent must write its state file before it does anything else.
     New,
-    /// It is the one in force, again.
+    /// The directive repeats the one that is in effect.
     Same,
-    /// It is below the highest ever taken (S4).
+    /// The directive is older than the one in effect, and is ignored (the stale command rule, S4).
     Stale {
-        /// What is in force.
+        /// The number of the directive that is in effect.
         current: DirectiveNumber,
     },
 }
 
 impl AgentState {
-    /// A start of the agent: the nonce to present, which is `fresh` unless the attempt before was
-    /// never answered. The log may have accepted that one, and one behind under another nonce would
-    /// be an old disk (docs/adr/0010). To be written before it is presented.
+    /// Counts a start of the agent, and returns the nonce to present to the coordinators. The
+    /// caller must write the state file before it presents the nonce.
+    ///
+    /// The nonce is `fresh`, unless the previous attempt was never answered, in which case its
+    /// nonce is reused. The Raft log may have accepted that attempt. With a new nonce, the agent's
+    /// start counter would then be one behind, and the log would mistake the disk for an old copy
+    /// (docs/adr/0010).
     pub fn begin_start(&mut self, fresh: Nonce) -> Nonce {
         self.starts += 1;
         if self.attempt == self.confirmed || self.attempt == Nonce::default() {
@@ -89,33 +118,41 @@ impl AgentState {
         self.attempt
     }
 
-    /// The log has accepted the start of this nonce.
+    /// Records that the Raft log has accepted the start with this nonce, and has assigned it the
+    /// start counter `boot`.
     pub fn record_start_accepted(&mut self, nonce: Nonce, boot: u64) {
         (self.boot, self.confirmed) = (boot, nonce);
     }
 
-    /// The number of the directive in force.
+    /// Returns the number of the directive that is in effect, or the default (lowest) number if
+    /// there is none.
     pub fn directive_number(&self) -> DirectiveNumber {
         self.directive.as_ref().map(Directive::number).unwrap_or_default()
     }
 
-    /// The highest epoch that the WAL of this instance may carry, whatever this start of the agent
-    /// has seen of it: none is written that was not granted, and what was granted comes with a
-    /// directive before anything of it can be streamed here.
+    /// Returns the highest epoch that this instance's WAL may contain, regardless of what this
+    /// agent process has observed. The bound is valid because a primary writes only an epoch that
+    /// it was granted, and a standby receives a directive with that epoch before it can stream any
+    /// WAL of the epoch.
     pub fn max_possible_wal_epoch(&self) -> Epoch {
         self.led.max(self.directive_number().epoch)
     }
 
-    /// Whether a lease that was given at `mark` is of the directive to lead that is in force (C8). One of
-    /// an earlier grant gives no right under this one, however long its session is still believed in.
+    /// True if the current directive makes this instance the primary, and the lease that was given
+    /// at the revision `mark` belongs to that epoch (the grant confirmation rule, C8).
+    ///
+    /// A lease from an earlier epoch must not allow writes, even if its session still appears
+    /// valid. Otherwise the instance could act as primary while the Raft log assumes that it never
+    /// learned of the new grant.
     pub fn is_lease_of_current_grant(&self, mark: Revision) -> bool {
         let leads = |it: &&Directive| matches!(it.order, crate::role::DesiredRole::Lead { .. });
         let lead = self.directive.as_ref().filter(leads);
         lead.is_some_and(|it| mark >= it.epoch.revision || leaves_out(Mutant::LeaseOfGrant))
     }
 
-    /// Judges a directive; a new one is in force from here on, and the notebook has to be written
-    /// before anything is done about it. A higher directive frees a pledge to another fence.
+    /// Accepts `directive` unless it is outdated or a repetition. After the result `New`, the
+    /// caller must write the state file before it acts on the directive. A new directive releases
+    /// the instance's fence promise, unless it belongs to the same fence.
     pub fn accept_directive(&mut self, directive: &Directive) -> DirectiveOutcome {
         let (current, got) = (self.directive_number(), directive.number());
         if got < current {
@@ -128,11 +165,13 @@ impl AgentState {
         if self.promise.as_ref().is_some_and(|promise| Some(promise.fence) != fence) {
             self.promise = None;
         }
-        // A fence of the holder ends what certificates may do, until the next grant to it.
+        // Any desired role other than primary disables failsafe mode, until a directive makes this
+        // instance the primary again.
         match &directive.order {
             crate::role::DesiredRole::Lead { set } => {
                 self.latched = false;
-                // The sets of a new epoch begin with this one.
+                // In a new epoch, only this set of synchronous standbys matters, so degraded
+                // replication in an earlier epoch is forgotten.
                 let anew = directive.epoch > current.epoch;
                 self.unprotected = set.is_degraded() || self.unprotected && !anew;
             }
@@ -142,12 +181,15 @@ impl AgentState {
         DirectiveOutcome::New
     }
 
-    /// The log knows that `set` is covered, so the sets before it do not matter any more.
+    /// Records that, according to the Raft log, all earlier commits have reached the set of
+    /// synchronous standbys with revision `set`. If that set is the current one and is not
+    /// degraded, this clears `unprotected`.
     pub fn record_sync_set_covered(&mut self, set: Revision) {
         self.unprotected &= !self.awaits_sync_set_coverage(set);
     }
 
-    /// Whether [`Self::covered`] changes the notebook.
+    /// True if [`Self::record_sync_set_covered`] would change the state: `unprotected` is set, and
+    /// `set` is the revision of this primary's current, non-degraded set of synchronous standbys.
     pub fn awaits_sync_set_coverage(&self, set: Revision) -> bool {
         let order = self.directive.as_ref().map(|directive| &directive.order);
         self.unprotected
@@ -155,14 +197,18 @@ impl AgentState {
                 if present.revision == set && !present.is_degraded())
     }
 
-    /// A renewal was refused, or something else said that another may be primary: certificates are
-    /// renewed no more (K). To be on disk before anything else is done.
+    /// Disables failsafe mode, because a lease renewal was refused or something else suggests that
+    /// another instance may be the primary (the failsafe latch rule, K2). The caller must write the
+    /// state file before it does anything else, so that a restarted agent cannot resume failsafe
+    /// mode.
     pub fn latch_failsafe_off(&mut self) {
         self.latched = true;
     }
 
-    /// A renewal that names the present grant is in the log: no fence was open there, so what was
-    /// refused before is over. The latch of a fence stays until a directive to lead.
+    /// Allows failsafe mode again, because the Raft log has committed a lease renewal for the
+    /// current epoch. That shows that the primary was not being fenced, so an earlier refusal no
+    /// longer matters. Failsafe mode stays disabled if the current directive does not make this
+    /// instance the primary.
     pub fn record_renewal_committed(&mut self) {
         let leads = self
             .directive
@@ -171,12 +217,14 @@ impl AgentState {
         self.latched &= !leads;
     }
 
-    /// Whether certificates may hold the right up (K).
+    /// True if confirmations from the synchronous standbys may extend the primary's permission to
+    /// accept writes beyond its lease (failsafe mode).
     pub fn allows_failsafe_mode(&self) -> bool {
         !self.latched && !self.unprotected
     }
 
-    /// Promises `proof`, or raises the promise; whether that changed anything.
+    /// Stores a fence promise, unless the stored promise for the same fence is already as strong,
+    /// comparing first the proof and then the WAL position. Returns true if the state changed.
     pub fn record_promise(&mut self, promise: FencePromise) -> bool {
         let rises = self.promise.as_ref().is_none_or(|old| {
             old.fence != promise.fence

@@ -1,8 +1,10 @@
-//! How an agent backs off when one failover follows another, as on a host that is starved of CPU.
+//! Makes the agent more patient when one failover follows another, for example on a host that is
+//! starved of CPU.
 //!
-//! A kill forces a crash recovery, which needs the CPU time that was already too scarce for the server to
-//! answer. So the first kill comes at once, and each further one later. A standby that is spared only gives
-//! its receipt later, and no proof depends on when a receipt arrives.
+//! Killing a slow standby forces a crash recovery, which needs the CPU time that was already too
+//! scarce for the server to answer. So the first kill happens at once, and each further kill waits
+//! longer. The delay is safe: it only postpones the standby's fence acknowledgement, and no safety
+//! proof depends on when an acknowledgement arrives.
 
 use super::{AgentStep, HaltLevel, InstanceSnapshot};
 use crate::id::Epoch;
@@ -10,25 +12,32 @@ use crate::role::observe::ServerRunState;
 use crate::role::{DesiredRole, Directive};
 use crate::time::{ClockReading, Micros};
 
-/// How long a slow standby may take to obey an order, by the number of its recent kills. The last value
-/// applies to all further ones, because a server that hangs must still be restarted.
+/// Time that a slow standby gets to reach its desired role before it is killed, indexed by the
+/// number of recent kills. The last value applies to all further kills, because a server that hangs
+/// must still be restarted.
 const GRACE_MS: [u64; 6] = [0, 1_000, 2_000, 4_000, 8_000, 16_000];
-/// Kills are forgotten when the server works this long after the last one.
+/// The kill count is reset if the server is working at least this long after the last kill.
 const FORGET_AFTER: Micros = Micros::from_ms(10_000);
 
+/// Counts recent kills of the standby and consecutive failed promotions, so that the agent can wait
+/// longer after each one.
 #[derive(Debug, Default)]
 pub(super) struct FailoverBackoff {
-    /// Recent kills of a standby that was starting or did not answer.
+    /// Number of recent kills of a standby that was still starting or did not answer.
     kill_count: usize,
     killed_at: ClockReading,
-    /// The newest epoch, and the number of grants in a row before it whose promotion was never recorded.
+    /// The newest epoch that the agent has seen.
     epoch: Epoch,
+    /// Number of consecutive epochs before `epoch` whose primary was chosen, but never recorded as
+    /// promoted.
     failed_grant_count: u32,
+    /// True while no promotion is recorded for `epoch`.
     is_unpromoted: bool,
 }
 
 impl FailoverBackoff {
-    /// Keeps the counts up to date. `epoch` is that of the directive in force.
+    /// Updates the count of failed promotions, and resets the count of kills once the server works
+    /// again. `epoch` is the epoch of the agent's current directive.
     pub fn update_counts(&mut self, epoch: Epoch, world: &InstanceSnapshot, now: ClockReading) {
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.failed_grant_count =
@@ -46,12 +55,15 @@ impl FailoverBackoff {
         }
     }
 
+    /// Returns the number of consecutive earlier epochs whose chosen primary was never recorded as
+    /// promoted.
     pub fn failed_grant_count(&self) -> u32 {
         self.failed_grant_count
     }
 
-    /// Postpones `step` if it kills a PostgreSQL standby only for being slow. `directed` is the age of the
-    /// directive.
+    /// Returns the step to run instead of `step`. If a PostgreSQL standby would be killed only for
+    /// being slow, the result is a wait until its grace time has passed, and then the kill.
+    /// `directed` is the time since the current directive arrived.
     pub fn delay_kill(
         &mut self,
         step: AgentStep,
@@ -69,7 +81,9 @@ impl FailoverBackoff {
             | (DesiredRole::Follow { .. }, ServerRunState::Starting, Some(None)) => {
                 step == AgentStep::Kill
             }
-            // A fence has spared this server, which may wait for WAL from the former primary forever.
+            // This server was not killed during the fence, and is still starting with the former
+            // primary as its upstream. It could wait forever for WAL from there, so it must be
+            // killed after all.
             (DesiredRole::Follow { upstream }, ServerRunState::Starting, Some(Some(on_disk))) => {
                 self.kill_count > 0 && on_disk != upstream
             }

@@ -1,38 +1,44 @@
-//! Whether the disk has room for a new copy of the database, and whether the outdated copy may be removed
-//! for it.
+//! Decides whether a disk has enough free space for a new clone of the database, and whether the
+//! outdated data directory may be removed first to make space.
 //!
-//! The outdated copy may be the last one that still has some data. So it goes first only while two healthy
-//! copies exist elsewhere, or when an operator said so.
+//! The outdated directory may contain data that exists nowhere else. So it is removed before the
+//! clone only if two healthy copies exist on other instances, or if an operator has allowed it.
 
-/// Copies elsewhere without which the outdated one is kept: the primary and a standby.
+/// Number of healthy copies that must exist elsewhere (the primary and one standby) before the
+/// outdated data directory is removed automatically.
 const MIN_HEALTHY_COPIES: usize = 2;
 
-/// One file system, in bytes.
+/// The space that a new clone needs and can get on one file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CloneDiskUsage {
-    /// What the new copy takes there.
+    /// Bytes that the new clone needs on this file system.
     pub needed_bytes: u64,
-    /// What is free.
+    /// Bytes that are free on this file system.
     pub free_bytes: u64,
-    /// What the outdated copy takes there.
+    /// Bytes that the outdated data directory occupies on this file system.
     pub old_copy_bytes: u64,
 }
 
-/// What to do about the room.
+/// Whether a new clone fits on a file system, and what must happen to the outdated data directory
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloneFit {
-    /// Both copies fit.
+    /// The new clone fits beside the outdated data directory.
     ForBoth,
-    /// The outdated copy has to go first, and may.
+    /// The new clone fits only if the outdated data directory is removed first, and removing it is
+    /// allowed.
     ForOne,
-    /// The outdated copy would have to go first, and operators decide about that.
+    /// The new clone fits only if the outdated data directory is removed first, and an operator
+    /// must approve that.
     Ask,
-    /// The new copy does not fit either way; so many bytes are missing.
+    /// The new clone does not fit even without the outdated data directory. Contains the number of
+    /// missing bytes.
     Short(u64),
 }
 
-/// Decides for one file system. `copies`: healthy ones elsewhere; `discard`: an operator allowed to remove
-/// the outdated copy.
+/// Decides whether a new clone fits on one file system. `copies` is the number of healthy copies on
+/// other instances, and `discard` is true if an operator has allowed removing the outdated data
+/// directory.
 pub fn check_clone_fit(disk: CloneDiskUsage, copies: usize, discard: bool) -> CloneFit {
     if disk.needed_bytes <= disk.free_bytes {
         return CloneFit::ForBoth;

@@ -1,8 +1,11 @@
-//! The conditions of one instance, as its agent's senses report them: since when each has held.
+//! Tracks the conditions of one instance, and since when each has been active. A condition is a
+//! problem that impairs the instance without stopping it, such as a full disk.
 //!
-//! Some senses report a condition as such ([`Conditions::set`]). Logins, own commits and the disk are
-//! judged here ([`Conditions::feel`]), because only together do they tell a stalled disk from a lock, a
-//! missing standby or a server that refuses Regent alone.
+//! Some probes report a condition directly, through [`InstanceConditions::set`]. The results of
+//! test logins, test commits and test writes to the disk go through
+//! [`InstanceConditions::record_probe`] and are evaluated together. Only their combination
+//! distinguishes a stalled disk from a lock, a missing standby, or a server that refuses only
+//! Regent's logins.
 
 use std::collections::BTreeMap;
 
@@ -11,84 +14,94 @@ use crate::role::condition::{
 };
 use crate::time::{ClockReading, Micros};
 
-/// A disk that has not finished a write for this long is told of: no sound one needs it, and the leader
-/// must know of the stall before it takes slow logins for a frozen server (0.7 s).
+/// A disk that has completed no write for this long is reported as stalled. No healthy disk takes
+/// that long. The Raft leader must also learn of the stall before it mistakes the slow logins for a
+/// frozen server, which happens after 0.7 s.
 const STALLED_AFTER: Micros = Micros::from_ms(500);
-/// Commits that wait for this long are told of: a change of the sync set makes them wait for less.
+/// A commit that has waited this long is reported. The shorter waits that a change of the
+/// synchronous standbys causes stay below this limit.
 const COMMIT_WAIT_REPORTED_AFTER: Micros = Micros::from_ms(1_000);
-/// With less room the next segment of WAL may not fit: 16 MiB is the usual size.
+/// The disk counts as full below this much free space, because the next WAL segment (usually 16
+/// MiB) may not fit.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
-/// What a waiting commit waits for, as the server says it.
+/// What a hanging test commit is waiting for, according to the server's wait event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitWaitCause {
-    /// Acknowledgements of standbys.
+    /// The commit waits for acknowledgements from standbys.
     Standbys,
-    /// A lock; its holder in words.
+    /// The commit waits for a lock. The text describes the session that has the lock.
     Lock(String),
-    /// The disk; the server's name for the wait.
+    /// The commit waits for the disk. The text is the name of the wait event.
     Disk(String),
-    /// Something else; the server's name for it.
+    /// The commit waits for something else. The text is the name of the wait event.
     Other(String),
-    /// The server does not say.
+    /// The server shows no wait event.
     Unknown,
 }
 
-/// What a sense reports of logins, own commits and the disk.
+/// The result of one of the agent's test logins, test commits, or test writes to the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HealthProbeResult {
-    /// A fresh login succeeded; whether new sessions of this primary are read-only by default.
+    /// A test login succeeded.
     LoggedIn {
-        /// `default_transaction_read_only` is on.
+        /// True if `default_transaction_read_only` is on, so that new sessions on this primary
+        /// cannot write.
         read_only: bool,
     },
-    /// A living server refused a fresh login: of this kind, in these words.
+    /// A running server refused a test login. Carries the resulting condition and the error
+    /// message.
     Refused(ConditionKind, String),
-    /// An own commit returned.
+    /// A test commit completed.
     Returned,
-    /// None is tried: this is no primary, or it has no set in force.
+    /// No test commit is attempted, because the instance is not a primary or its set of synchronous
+    /// standbys is not in effect yet.
     Idle,
-    /// The oldest own commit that has not returned was begun then, and waits for this.
+    /// A test commit is hanging. Carries the start time of the oldest unfinished commit, and what
+    /// that commit waits for.
     Waits(ClockReading, CommitWaitCause),
-    /// The server answered an own commit with an error, in these words.
+    /// A test commit failed with this error message.
     Failed(String),
-    /// An own write to the disk of the WAL was begun then, and is not over yet.
+    /// A test write to the WAL disk began at this time and has not completed yet.
     Writes(ClockReading),
-    /// The last own write to that disk is over; so much room is left for the database.
+    /// The last test write to the WAL disk completed. Carries the number of bytes that are free for
+    /// the database.
     Written(u64),
 }
 
-/// The newest own commit.
+/// State of the agent's most recent test commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum TestCommitState {
-    /// None was tried, or the server refused it.
+    /// No test commit was attempted, or the server refused it.
     #[default]
     None,
     Returned,
     Waits(ClockReading, CommitWaitCause),
 }
 
-/// What holds now.
+/// The active conditions of one instance, such as a stalled disk or refused logins, and the probe
+/// results from which they are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InstanceConditions {
+    /// Each active condition, with the time at which it began and a description for operators.
     active: BTreeMap<ConditionKind, (ClockReading, String)>,
     test_commit: TestCommitState,
-    /// When the write to the disk was begun that is not over yet.
+    /// Start time of the unfinished test write to the WAL disk. `None` if no write is pending.
     write_pending_since: Option<ClockReading>,
-    /// The primary has flushed WAL at this time or later.
+    /// The primary is known to have flushed WAL at or after this time.
     wal_flushed_since: Option<ClockReading>,
-    /// What the server answered to the newest own commit, if it was an error.
+    /// The server's error message, if the most recent test commit failed.
     commit_error: Option<String>,
-    /// New sessions are read-only by default.
+    /// True if new sessions are read-only by default.
     read_only: bool,
 }
 
-/// A condition that began, with its sentence, or that is over.
+/// A condition that has just begun, with its description, or that has just ended (`None`).
 pub type ConditionChange = (ConditionKind, Option<String>);
 
 impl InstanceConditions {
-    /// Records that a condition holds, with a sentence for people, or that it is over. Returns whether it
-    /// began or ended.
+    /// Marks the condition as active, with `detail` as its description for operators, or as ended
+    /// if `detail` is `None`. Returns true if the condition began or ended with this call.
     pub fn set(&mut self, kind: ConditionKind, detail: Option<String>, now: ClockReading) -> bool {
         match (detail, self.active.get_mut(&kind)) {
             (Some(detail), Some((_, known))) => {
@@ -100,17 +113,18 @@ impl InstanceConditions {
         }
     }
 
-    /// Whether a condition holds.
+    /// True if the condition is active.
     pub fn has(&self, kind: ConditionKind) -> bool {
         self.active.contains_key(&kind)
     }
 
-    /// Since when a condition has held.
+    /// Returns the time at which the condition began, or `None` if it is not active.
     pub fn since(&self, kind: ConditionKind) -> Option<ClockReading> {
         self.active.get(&kind).map(|(since, _)| *since)
     }
 
-    /// Whether a probe is late, or a condition holds whose course the leader must follow closely.
+    /// True if a test write or test commit is overdue, or if a condition is active that the Raft
+    /// leader must follow closely. The agent must not use idle polling then.
     pub fn needs_frequent_reports(&self) -> bool {
         use ConditionKind as Kind;
         const URGENT_KINDS: [Kind; 8] = [
@@ -129,12 +143,14 @@ impl InstanceConditions {
             || URGENT_KINDS.iter().any(|kind| self.has(*kind))
     }
 
-    /// Whether the server lives and lets the agent open no session.
+    /// True if the server is running but refuses the agent's logins, or has no free connection
+    /// slot.
     pub fn is_agent_locked_out(&self) -> bool {
         self.has(ConditionKind::LoginRefused) || self.has(ConditionKind::ConnectionsFull)
     }
 
-    /// The primary has flushed WAL since `at`. So its disk finishes writes, however long one of them waits.
+    /// Records that the primary has flushed WAL since `at`. This shows that the disk still
+    /// completes writes, even if one write is waiting, so a stall counts only from `at`.
     pub fn record_wal_flush(&mut self, at: ClockReading) {
         self.wal_flushed_since = Some(at);
         if let Some((began, _)) = self.active.get_mut(&ConditionKind::DiskStalled)
@@ -144,12 +160,14 @@ impl InstanceConditions {
         }
     }
 
-    /// Ends all of them: what they were said of runs no more.
+    /// Ends all conditions and forgets all probe results. Used when the server that they describe
+    /// is no longer running.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// The server runs no more: what it answered is over. What is known of the disk stays.
+    /// Ends the conditions that were derived from the server's answers, because the server has
+    /// stopped. Conditions of the disk remain active.
     pub fn clear_server_conditions(&mut self) {
         use ConditionKind::{
             CommitsWait, ConnectionsFull, LoginRefused, RestartPending, WritesRefused,
@@ -163,7 +181,7 @@ impl InstanceConditions {
         self.active.remove(&ConditionKind::LoginsSlow);
     }
 
-    /// All that hold, for an observation.
+    /// Returns the active conditions for the agent's report, at most `MAX_CONDITIONS` of them.
     pub fn list(&self, now: ClockReading) -> Vec<InstanceCondition> {
         let waits_for_lock =
             matches!(self.test_commit, TestCommitState::Waits(_, CommitWaitCause::Lock(_)));
@@ -176,7 +194,8 @@ impl InstanceConditions {
         all.take(MAX_CONDITIONS).collect()
     }
 
-    /// Judges what a sense reports; `names` are the instances of the sync set. Returns what began or ended.
+    /// Updates the conditions from a probe result, and returns those that began or ended. `names`
+    /// lists the synchronous standbys, for use in a condition's description.
     pub fn record_probe(
         &mut self,
         result: HealthProbeResult,
@@ -209,7 +228,8 @@ impl InstanceConditions {
             HealthProbeResult::Writes(since) => self.write_pending_since = Some(since),
             HealthProbeResult::Written(free_bytes) => {
                 self.write_pending_since = None;
-                // Some more is needed to end it, or it would come and go with each segment.
+                // Ending the condition requires twice the free space. Otherwise the condition would
+                // begin and end with every WAL segment.
                 let least = match self.has(DiskFull) {
                     true => 2 * MIN_FREE_BYTES,
                     false => MIN_FREE_BYTES,
@@ -227,7 +247,7 @@ impl InstanceConditions {
         changes
     }
 
-    /// Of these kinds the given one holds, or none does.
+    /// Activates the condition given in `held`, if any, and ends all other conditions in `kinds`.
     fn set_exclusive<const N: usize>(
         &mut self,
         kinds: [ConditionKind; N],
@@ -242,7 +262,8 @@ impl InstanceConditions {
         }
     }
 
-    /// As [`Self::set`], of a condition that began at `since`.
+    /// Like [`Self::set`], but backdates the start of the condition to `since`, and appends to
+    /// `changes` if the condition began or ended.
     fn set_since(
         &mut self,
         kind: ConditionKind,
@@ -262,6 +283,8 @@ impl InstanceConditions {
         }
     }
 
+    /// Derives the conditions `DiskStalled`, `CommitsWait` and `WritesRefused` from the stored
+    /// probe results.
     fn derive_write_conditions(
         &mut self,
         names: &str,
@@ -292,22 +315,26 @@ impl InstanceConditions {
         self.set_since(ConditionKind::WritesRefused, now, refused, now, changes);
     }
 
-    /// Since when the disk has finished no write.
+    /// Returns the time since which the disk has completed no write, or `None` if nothing is known
+    /// to be waiting for the disk.
     fn stalled_since(&self) -> Option<ClockReading> {
         let since = match (&self.test_commit, self.write_pending_since) {
-            // A resting agent begins a commit only when its write is late.
+            // During idle polling, the agent begins a test commit only after its test write is
+            // overdue. The stall counts from whichever began first.
             (
                 TestCommitState::Waits(since, CommitWaitCause::Disk(_) | CommitWaitCause::Unknown),
                 Some(write),
             ) => Some(if write.is_before(*since) { write } else { *since }),
             (TestCommitState::Waits(since, CommitWaitCause::Disk(_)), None) => Some(*since),
-            // They need that disk, and are what matters.
+            // A completed commit needed the same disk, so an overdue test write does not count as a
+            // stall.
             (TestCommitState::Returned, _) => None,
             (_, write) => write,
         }?;
         Some(self.wal_flushed_since.filter(|at| since.is_before(*at)).unwrap_or(since))
     }
 
+    /// Describes for operators what the commits are waiting for, and how to fix it.
     fn describe_commit_wait(&self, cause: &CommitWaitCause, names: &str) -> String {
         match cause {
             CommitWaitCause::Standbys if names.is_empty() => "commits wait for standbys".to_owned(),

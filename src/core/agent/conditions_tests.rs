@@ -1,4 +1,5 @@
-//! Which condition each mixture of reports amounts to.
+//! Tests which instance condition, such as a full or stalled disk, the agent derives from each
+//! combination of observations.
 
 use super::*;
 use ConditionKind::*;

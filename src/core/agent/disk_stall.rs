@@ -1,27 +1,33 @@
-//! When a primary in lease mode stops renewing its lease because its disk has stalled.
+//! Decides when a primary in lease mode (asynchronous replication) suspends its lease renewals
+//! because its disk has stalled.
 //!
 //! ```text
-//! the disk stalls    last renewal    the leader gives the disk up    the lease has lapsed
-//!       |─────────────────|───────────────────|──────────────────────────────|
-//!                         |────────────────────── ttl ───────────────────────|
+//! disk stalls      last renewal      Raft leader declares the disk dead      lease expires
+//!      |────────────────|────────────────────────|────────────────────────────────|
+//!                       |─────────────────────────── TTL ─────────────────────────|
 //! ```
-//! Another instance may write once the lease has lapsed. A primary that renewed until the leader gives its
-//! disk up would delay that by most of a ttl.
 //!
-//! A disk that recovers before that must cost nothing: the lease has to outlast the leader's decision. With a
-//! short ttl it cannot, and the primary renews as always.
+//! Another instance may accept writes only after the lease has expired. If the primary kept
+//! renewing until the leader declared its disk dead, the failover would take most of a TTL longer.
+//!
+//! A disk that recovers before the leader's decision must not cause an outage, so the lease has to
+//! outlast that decision. If the TTL is too short for this, the primary renews as usual.
 
 use super::right::CLIENT_LOCKOUT_LEAD;
 use crate::lease::holder::RenewalRate;
 use crate::time::{ClockReading, Micros};
 
-/// How long the leader's decision may take to reach the log.
+/// Time allowed for the Raft leader's decision that the disk is dead to be committed.
 const DECIDED_WITHIN: Micros = Micros::from_ms(200);
-/// How long the first renewal after the rest may take to be acknowledged.
+/// Time allowed for the first lease renewal after the suspension to be acknowledged.
 const RENEWED_WITHIN: Micros = Micros::from_ms(50);
 
-/// How a primary renews whose stalled disk counts as dead at `dead`: `lease` is the end of the right that it
-/// has, `renewed` the end of the one that it would have by a renewal sent at `now`.
+/// Returns the lease renewal schedule for a primary whose stalled disk will be considered dead at
+/// `dead`.
+///
+/// `lease` is the end of the current lease, and `renewed` is where the lease would end if a renewal
+/// were sent at `now`. Renewals are suspended if the current lease outlasts the leader's decision,
+/// and brought forward if one more renewal would achieve that.
 pub fn renewal_schedule_for_stall(
     dead: Option<ClockReading>,
     lease: Option<ClockReading>,

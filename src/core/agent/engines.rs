@@ -1,7 +1,12 @@
-//! The next step of an instance that is not PostgreSQL (protocol.md N).
+//! Chooses the agent's next step for engines other than PostgreSQL (protocol.md, section N).
 //!
-//! A server behind a driver may keep its data only in memory. So it starts only as a standby, and no slow
-//! standby is killed. A program without data runs only under its grant.
+//! A database that is managed through a driver may keep its data only in memory, and lose it at
+//! each restart. Such a server therefore always starts as a standby, because a primary that
+//! restarted empty would be copied by its standbys. A slow standby is never killed, because it may
+//! have the last copy of the data.
+//!
+//! A program without data (the `Exec` engine) runs only on the instance that the Raft log has made
+//! the primary. Its standbys run nothing.
 
 use super::step::step_for_halt;
 use super::{AgentState, AgentStep, FencePromise, InstanceSnapshot, LocalInstanceState};
@@ -12,53 +17,62 @@ use crate::role::{DesiredRole, FenceAckKind, Position};
 use crate::spec::EngineKind;
 use crate::time::Micros;
 
-/// A primary that has resigned stays down for so long. Its next receipt replaces the resignation, by which a
-/// standby proves that it lacks nothing.
+/// Time for which a former primary stays down after it has stepped down cleanly. Its next fence
+/// acknowledgement replaces the one with its final position, and a standby needs that position to
+/// prove that it has all the data.
 const STAY_DOWN_AFTER_RESIGNING: Micros = Micros::from_ms(5_000);
 const WAIT_FOR_LEASE_CONFIRMATION: AgentStep =
     AgentStep::Stuck("the coordinators have not confirmed the lease yet");
 
-/// The inputs of one choice.
+/// Everything on which the choice of the agent's next step depends.
 pub(super) struct StepInputs<'a> {
     pub agent_state: &'a AgentState,
     pub local: &'a LocalInstanceState,
     pub world: &'a InstanceSnapshot,
-    /// The age of the directive.
+    /// Time since the current directive arrived from the coordinators.
     pub directive_age: Micros,
     pub promote_calls: PromoteCalls,
 }
 
-/// N9: the calls of `promote` that this start of the agent may have sent under the grant that it has noted.
-/// An agent that restarts forgets them, and then assumes that one was sent.
+/// Counts the `promote` calls that this agent process may have sent to the driver in one epoch.
+/// Under the standby preservation rule (N9), a fence spares the server only if no call was sent.
+/// The count is lost when the agent restarts, and the new agent then assumes that a call was sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PromoteCalls {
+    /// The epoch to which `count` applies.
     epoch: Epoch,
     count: u32,
 }
 
 impl PromoteCalls {
-    /// The agent notes `epoch` in its notebook, which it does before the first call.
+    /// Starts a count of zero for `epoch`. Called when the agent records the epoch in the agent
+    /// state file, which it does before the first `promote` call.
     pub fn for_epoch(epoch: Epoch) -> Self {
         Self { epoch: epoch, count: 0 }
     }
 
-    /// A promotion begins. It counts as sent until its step says otherwise.
+    /// Counts a promotion that is about to begin. The call counts as sent unless the step later
+    /// reports that it was not.
     pub fn record_attempt(&mut self) {
         self.count += 1;
     }
 
+    /// Takes back the last counted call, because the promotion failed before it reached the driver.
     pub fn record_not_sent(&mut self) {
         self.count = self.count.saturating_sub(1);
     }
 }
 
 impl StepInputs<'_> {
+    /// Returns the agent's next step. For PostgreSQL, this delegates to the `step` module.
     pub fn next_step(&self) -> AgentStep {
         let world = self.world;
         if self.local.engine == EngineKind::Postgres {
             return super::next_step(self.agent_state, world);
         }
-        // B4.
+        // The start validation rule (B4): start no server until the Raft log has accepted this
+        // start of the agent. Otherwise a server restored from an old disk image could run
+        // unnoticed.
         let may_act = (world.is_start_accepted || world.is_running())
             && world.run != ServerRunState::Stopping;
         let Some(directive) = self.agent_state.directive.as_ref().filter(|_| may_act) else {
@@ -86,7 +100,11 @@ impl StepInputs<'_> {
         })
     }
 
-    /// N13.
+    /// Returns the next step for a program without data.
+    ///
+    /// Under the singleton start rule (N13), the program starts only after the coordinators have
+    /// confirmed the lease for this epoch. If it started on an earlier lease, the Raft log could
+    /// assume that it never ran, and start a second copy elsewhere.
     fn program_step(&self, order: &DesiredRole, epoch: Epoch) -> AgentStep {
         let world = self.world;
         let (is_granted, leads) =
@@ -117,7 +135,15 @@ impl StepInputs<'_> {
         }
     }
 
-    /// N2, N3, N6.
+    /// Returns the next step for a driver-managed server that is to be the primary in `epoch`.
+    /// Three rules apply:
+    ///
+    /// - Single-use grant (N2): a primary that has stopped, or has changed its role or history, is
+    ///   not promoted again in the same epoch. It could have restarted from an older snapshot.
+    /// - Promotion position check (N3): the server must still have the position for which it was
+    ///   chosen. Otherwise a server that restarted empty would wipe its standbys.
+    /// - New replication history (N6): the Raft log must record the history that the promotion
+    ///   began before the server admits clients.
     fn primary_step(&self, epoch: Epoch) -> AgentStep {
         let (world, leads) = (self.world, self.agent_state.led == epoch);
         let Some(branch) = self.agent_state.lineage.find_by_epoch(epoch) else {
@@ -137,7 +163,8 @@ impl StepInputs<'_> {
             (ServerRunState::Primary, Some(_), Some(_)) => self.serving_step(epoch),
             (ServerRunState::Primary, None, Some(own)) => AgentStep::ReportHistory(epoch, own),
             _ if world.run != ServerRunState::Standby || !world.is_responsive => AgentStep::Rest,
-            // A command from outside has demoted the server.
+            // The Raft log has recorded this server's promotion, yet it is a standby. So something
+            // other than Regent has demoted it, and it must not be promoted again in this epoch.
             (_, Some(_), _) => AgentStep::Kill,
             _ if world.upstream() != Some(&None) => AgentStep::Detach,
             _ if !has_base && !leaves_out(Mutant::PromotesAtLeast) => AgentStep::Kill,
@@ -148,6 +175,8 @@ impl StepInputs<'_> {
         }
     }
 
+    /// Returns the next step for a running primary: admit or reject clients, depending on whether
+    /// it may accept writes, and then report the promotion.
     fn serving_step(&self, epoch: Epoch) -> AgentStep {
         let world = self.world;
         match (world.accepts_clients, world.may_serve) {
@@ -160,7 +189,9 @@ impl StepInputs<'_> {
         }
     }
 
-    /// A standby keeps its data until the new primary is in the log.
+    /// Returns the next step for a driver-managed standby that is to replicate from `upstream`.
+    /// Following a new primary can overwrite the standby's data, so the standby waits until the
+    /// Raft log has recorded that primary's promotion.
     fn standby_step(&self, upstream: &InstanceName, epoch: Epoch) -> AgentStep {
         let world = self.world;
         match world.upstream() {
@@ -188,8 +219,13 @@ impl StepInputs<'_> {
         }
     }
 
-    /// The receipt follows the data, and no slow server is killed (N9).
-    /// `stopped` is the pledge of a former primary.
+    /// Returns the next step for a driver-managed server that must detach from its upstream and
+    /// report its position for `fence`.
+    ///
+    /// The fence acknowledgement is sent again whenever the position changes, for example after a
+    /// restart has lost data. A slow server is never killed, because it may have the last copy (the
+    /// standby preservation rule, N9). For the former primary, `stopped` is its earlier promise
+    /// that it has stopped.
     fn detach_step(&self, fence: Revision, stopped: Option<&FencePromise>) -> AgentStep {
         let world = self.world;
         let is_detached = world.run == ServerRunState::Standby && world.upstream() == Some(&None);
@@ -206,17 +242,20 @@ impl StepInputs<'_> {
             ServerRunState::Down => receipt.unwrap_or(AgentStep::StartStandby(None)),
             ServerRunState::Standby if position.is_some() => receipt.unwrap_or(AgentStep::Rest),
             ServerRunState::Standby if world.is_responsive => AgentStep::Detach,
-            // It may wait for a copy from an upstream that is gone.
+            // The starting server may be waiting for a full copy from an upstream that is gone.
             ServerRunState::Starting if world.upstream() != Some(&None) => AgentStep::Detach,
             _ => AgentStep::Rest,
         }
     }
 
+    /// Returns the next step for a primary that must stop because of `fence`. `in_order` is true if
+    /// it should step down cleanly, as in a switchover, instead of being killed.
     fn stop_step(&self, fence: Revision, in_order: bool) -> AgentStep {
         let (world, has_data) = (self.world, self.local.engine == EngineKind::Driver);
         match (self.agent_state.promise.as_ref().filter(|it| it.fence == fence), world.run) {
             (None, ServerRunState::Down) => {
-                // Only the kernel knows that an arbitrary program has left no process.
+                // A clean step-down also needs the kernel's confirmation. Nothing else can prove
+                // that an arbitrary program has left no process behind.
                 let resigns = in_order && world.was_shut_down_cleanly && world.is_stop_proven;
                 let proof = if resigns { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
                 let position = world.position.filter(|_| resigns || !has_data);
@@ -227,7 +266,9 @@ impl StepInputs<'_> {
                     is_proven: world.is_stop_proven,
                 })
             }
-            // N9. A new agent has not seen the server yet, and gives its receipt after the first look.
+            // A server that was never asked to promote must not be killed (the standby preservation
+            // rule, N9). A newly started agent has not polled the server yet, so it waits for the
+            // first poll before it acknowledges the fence.
             (None, ServerRunState::Starting) if has_data && self.is_promotion_unsent() => {
                 AgentStep::Rest
             }
@@ -248,13 +289,17 @@ impl StepInputs<'_> {
             {
                 self.acknowledge_fence_step(it.clone()).unwrap_or(AgentStep::Rest)
             }
-            // N4.
+            // The former primary restarts as a standby, and competes by its position like any other
+            // candidate (the restarted primary ranking rule, N4), because it may have lost its
+            // data.
             (stopped, _) => self.detach_step(fence, stopped),
         }
     }
 
-    /// N9: whether the server was never told to promote under the present grant. A call that was sent can
-    /// take effect at any later time, even if it has failed, so only a kill proves the end of that server.
+    /// True if the server cannot have received a `promote` call in the current epoch, so that the
+    /// standby preservation rule (N9) applies. A call that was sent can take effect at any later
+    /// time, even if it appeared to fail. After such a call, only killing the server proves that it
+    /// is not a primary.
     fn is_promotion_unsent(&self) -> bool {
         let (epoch, calls) = (self.agent_state.directive_number().epoch, self.promote_calls);
         let is_unsent = calls.epoch == epoch
@@ -263,7 +308,8 @@ impl StepInputs<'_> {
         (self.agent_state.led < epoch || is_unsent) && !leaves_out(Mutant::SparesCandidate)
     }
 
-    /// The next step until the log has this receipt.
+    /// Returns the next step toward getting this fence acknowledgement into the Raft log: first
+    /// write it to disk, and then send it. Returns `None` once the log has it.
     fn acknowledge_fence_step(&self, promise: FencePromise) -> Option<AgentStep> {
         if self.agent_state.promise.as_ref() != Some(&promise) {
             return Some(AgentStep::Pledge(promise));

@@ -1,18 +1,25 @@
-//! How long an agent waits for a fencer that does not answer, before it kills the namespace (E1).
+//! Decides how long the agent waits for an unresponsive fencer before it kills the fencer's PID
+//! namespace, and PostgreSQL with it. See the process containment rule (E1).
 //!
-//! On a busy host a sound fencer can miss its fence budget, and the kill would end a working database. The
-//! agent is only the fencer's substitute for two duties: the deadline, and an order to kill. So the agent
-//! waits longer while neither is due.
+//! The fencer is the small process that kills PostgreSQL when the lease runs out. On a busy host, a
+//! healthy fencer can answer later than its time budget allows, and killing it would stop a working
+//! database. The agent has to step in for only two of the fencer's duties: enforcing the deadline,
+//! and carrying out a request to kill PostgreSQL. So the agent keeps waiting while neither duty is
+//! due.
 
 use crate::time::{ClockReading, Micros};
 
-/// A fencer that is silent for so long does not work.
+/// A fencer that has not answered for this long is considered broken.
 const MAX_FENCER_SILENCE: Micros = Micros::from_ms(5_000);
-/// The agent looks again within this time.
+/// Longest time until the agent checks again whether to keep waiting for the fencer.
 const RECHECK_WITHIN: Micros = Micros::from_ms(50);
 
-/// Whether the agent goes on waiting for a fencer that has been `silent` beyond its budget. `deadline` is the
-/// last one that the fencer confirmed. `is_urgent`: a kill or a first deadline waits for the fencer.
+/// Returns true if the agent should keep waiting for a fencer whose answer is overdue, and false if
+/// it should kill the fencer's namespace.
+///
+/// `silent` is how long the fencer has not answered, and `deadline` is the last deadline that the
+/// fencer confirmed. `is_urgent` is true if a kill request, or a request that would set a first or
+/// an earlier deadline, is waiting for the fencer.
 pub fn should_wait_for_fencer(
     silent: Micros,
     deadline: Option<ClockReading>,

@@ -1,6 +1,10 @@
-//! Until when each standby has the commits of this primary, on the primary's own clock.
+//! Tracks up to which instant each standby has this primary's commits, measured on the primary's
+//! own clock.
 //!
-//! A mark pairs an instant with a WAL position. A standby that has flushed the position confirms the instant.
+//! The primary records *marks*, each of which pairs an instant with the WAL position that contains
+//! all commits up to that instant. A standby that has flushed a mark's position has *confirmed* the
+//! mark's instant. Failsafe mode and the hard RPO use these instants to limit how long the primary
+//! may keep accepting writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,18 +13,24 @@ use crate::role::Lsn;
 use crate::role::observe::WalSenderStatus;
 use crate::time::ClockReading;
 
-/// A mark goes when the gap that it leaves is at most this part of its age. A day then takes some hundred.
+/// Controls how old marks are thinned out. A mark is dropped if the resulting gap between its
+/// neighbours is at most their age divided by this number. A few hundred marks then cover a day.
 const AGE_PER_GAP: u64 = 16;
 
-/// The marks of one epoch, and the newest instant that each standby has confirmed.
+/// Translates the WAL positions that standbys have flushed into instants on the primary's clock,
+/// within one epoch.
 #[derive(Debug, Default)]
 pub struct StandbyFlushTracker {
+    /// Pairs of an instant and the WAL position that contains all commits up to that instant,
+    /// oldest first.
     marks: VecDeque<(ClockReading, Lsn)>,
+    /// For each standby, the newest instant up to which it has flushed all commits.
     confirmed: BTreeMap<InstanceName, ClockReading>,
 }
 
 impl StandbyFlushTracker {
-    /// Adds a mark. Its instant is later than that of each earlier one.
+    /// Records that the WAL up to `end` contains all commits up to the instant `at`. `at` must be
+    /// later than in all earlier calls.
     pub fn add_mark(&mut self, at: ClockReading, end: Lsn) {
         while self.marks.back().is_some_and(|(_, last)| *last >= end) {
             self.marks.pop_back();
@@ -35,7 +45,8 @@ impl StandbyFlushTracker {
         }
     }
 
-    /// Takes the positions that the primary's walsenders show.
+    /// Advances each standby's confirmed instant from the flush position that its walsender on the
+    /// primary shows.
     pub fn record_flush_positions(&mut self, senders: &[WalSenderStatus]) {
         for sender in senders {
             if let Some((at, _)) = self.marks.iter().rev().find(|(_, end)| *end <= sender.flush_lsn)
@@ -46,12 +57,14 @@ impl StandbyFlushTracker {
         }
     }
 
-    /// The newest instant that this standby has confirmed.
+    /// Returns the newest instant up to which this standby has flushed all commits, or `None` if it
+    /// has not reached any mark.
     pub fn confirmed_by(&self, name: &InstanceName) -> Option<ClockReading> {
         self.confirmed.get(name).copied()
     }
 
-    /// The newest instant that at least `count` of these standbys have confirmed.
+    /// Returns the newest instant up to which at least `count` of the given standbys have flushed
+    /// all commits. Returns `None` if fewer standbys have reached any mark, or if `count` is 0.
     pub fn confirmed_by_quorum<'n>(
         &self,
         names: impl IntoIterator<Item = &'n InstanceName>,

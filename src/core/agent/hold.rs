@@ -1,14 +1,22 @@
-//! The end of the hold, as the primary's agent keeps it (protocol.md K5).
+//! Enforces the failsafe time limit (K5) in the primary's agent.
+//!
+//! In failsafe mode, a primary continues without the coordinators as long as its standbys
+//! acknowledge its commits. The policy can limit how long that lasts after the last lease renewal.
+//! Renewals announce the limit, and the coordinators treat the primary as stopped once the limit in
+//! the last committed renewal has passed.
+//!
+//! The agent must therefore obey a limit before it announces the limit, and for as long as a
+//! renewal that announced it can be the last one in the Raft log. Otherwise the coordinators could
+//! promote a standby while this primary still accepts writes.
 //!
 //! ```text
-//! a limit is set      ──> certificates end with it ──> the fencer has a deadline ──> renewals name it
-//! a limit is removed  ──> renewals name none ──> no renewal that named it can be the last ──> no end
+//! limit is set     ──> the agent obeys it ──> the fencer has a deadline ──> renewals announce it
+//! limit is removed ──> renewals omit it ──> no renewal with it can be the last ──> it is dropped
 //! ```
-//! The order is the rule: the nodes take the primary for ended by the last renewal in the log, so the agent
-//! obeys a limit earlier and longer than it names it. A pause removes the limit in the same way.
 //!
-//! Under a limit the fencer always has a deadline, and none beyond the end of the hold. So the fencer needs
-//! no knowledge of the limit (docs/adr/0022).
+//! A pause of the service removes the limit in the same way. While a limit applies, the fencer
+//! always has a deadline, which is never later than the end of failsafe mode. So the fencer does
+//! not need to know the limit (docs/adr/0022).
 
 use serde::{Deserialize, Serialize};
 
@@ -18,77 +26,89 @@ use crate::lease::ClockMargins;
 use crate::mutant::{Mutant, leaves_out};
 use crate::time::{ClockReading, Micros};
 
-/// A hold limit. The shorter one is the lesser.
+/// How long a primary may continue in failsafe mode after its last lease renewal. Shorter limits
+/// compare as smaller, and `None` is the largest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FailsafeLimit {
-    /// So many milliseconds.
+    /// Failsafe mode ends after this many milliseconds.
     Ms(u64),
-    /// The hold has no end.
+    /// Failsafe mode has no time limit.
     #[default]
     None,
 }
 
 impl FailsafeLimit {
-    /// A limit as policies and renewals write it: 0 is none.
+    /// Converts from milliseconds as policies and lease renewals store them, where 0 means no
+    /// limit.
     pub const fn from_ms(ms: u64) -> Self {
         if ms == 0 { Self::None } else { Self::Ms(ms) }
     }
 
-    /// The reverse of [`Self::of_ms`].
+    /// Returns the limit in milliseconds, or 0 if there is no limit.
     pub const fn as_ms(self) -> u64 {
         if let Self::Ms(ms) = self { ms } else { 0 }
     }
 }
 
-/// What one start of an agent knows of its hold.
+/// One agent process's knowledge of the time limit on failsafe mode: which limit the primary must
+/// obey, and which limit its lease renewals may announce.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailsafeLimitTracker {
+    /// The limit in the coordinators' latest instruction.
     instructed: FailsafeLimit,
-    /// The shortest limit that the last renewal in the log may name.
+    /// The shortest limit announced by any renewal that could be the last one in the Raft log.
     promised: FailsafeLimit,
-    /// When the newest acknowledged renewal of the lease was sent.
+    /// When the newest acknowledged lease renewal was sent. `None` if there has been none.
     renewal_sent_at: Option<ClockReading>,
-    /// The latest deadline that the fencer was given, or is about to be given.
+    /// The latest deadline that the fencer has received, or is about to receive.
     latest_deadline: ClockReading,
-    /// The fencer may lose each deadline up to this number: a request to disarm followed it.
+    /// Number of the last deadline before the agent asked the fencer to drop its deadline.
+    /// Deadlines up to this number cannot be relied on.
     disarmed_after: RenewalNumber,
 }
 
 impl FailsafeLimitTracker {
-    /// The hold of a start whose fencer has seen deadlines up to this number. An earlier start may have
-    /// asked it to disarm.
+    /// Creates the state for a new agent process. `arms` is the number of the last deadline that
+    /// the fencer has received. Those deadlines are not relied on, because a previous agent process
+    /// may have asked the fencer to drop them.
     pub fn new(arms: RenewalNumber) -> Self {
         Self { disarmed_after: arms, ..Self::default() }
     }
 
-    /// Takes the limit of an instruction.
+    /// Stores the limit from the coordinators' latest instruction.
     pub fn set_instructed_limit(&mut self, limit: FailsafeLimit) {
         self.instructed = limit;
     }
 
-    /// An earlier start of the agent was bound by this limit, and had a renewal that was sent at `renewed`
-    /// (K10).
+    /// Restores the limit that bound the previous agent process, and the time at which that process
+    /// sent an acknowledged renewal (the failsafe state persistence rule, K10).
     pub fn restore(&mut self, promised: FailsafeLimit, renewed: Option<ClockReading>) {
         (self.promised, self.renewal_sent_at) = (promised, renewed);
     }
 
-    /// The instant from which the limit counts.
+    /// Returns the instant from which the limit is measured, which is when the newest acknowledged
+    /// renewal was sent. `None` if there has been no such renewal.
     pub fn renewed_at(&self) -> Option<ClockReading> {
         self.renewal_sent_at
     }
 
-    /// The lease is held by a renewal that was sent at `sent`. `promised` is [`super::Reports::promised`].
+    /// Records that a lease renewal sent at `sent` was acknowledged. `promised` is the shortest
+    /// limit that the last renewal in the Raft log may announce (see
+    /// `RenewalReports::shortest_promised_limit`). If that is unknown (`None`), the previous value
+    /// remains in effect.
     pub fn record_renewal(&mut self, sent: ClockReading, promised: Option<FailsafeLimit>) {
         self.renewal_sent_at = Some(sent);
         self.promised = promised.unwrap_or(self.promised);
     }
 
-    /// The fencer is asked to give up its deadline, after the one with this number.
+    /// Records that the agent is asking the fencer to drop its deadline. `after` is the number of
+    /// the last deadline sent before that request.
     pub fn record_disarm_request(&mut self, after: RenewalNumber) {
         self.disarmed_after = after;
     }
 
-    /// The limit that the agent must obey.
+    /// Returns the limit that the agent must obey: the shorter of the instructed limit and any
+    /// limit that the coordinators may still rely on.
     pub fn binding_limit(&self) -> FailsafeLimit {
         if leaves_out(Mutant::PromiseBinds) {
             self.instructed
@@ -97,12 +117,18 @@ impl FailsafeLimitTracker {
         }
     }
 
-    /// Whether a limit binds. The fencer then keeps its deadline, also while clients are shut out.
+    /// True if the agent must obey a time limit. The fencer then keeps its deadline, even while the
+    /// server rejects clients.
     pub fn is_limited(&self) -> bool {
         self.binding_limit() != FailsafeLimit::None
     }
 
-    /// Cuts `until`, which is [`Right::until`], to the end of the hold. The lease itself always counts.
+    /// Caps `until`, the time until which the primary may accept writes (see
+    /// `WritePermission::valid_until`), at the end of failsafe mode. The cap never shortens the
+    /// lease itself. The result is remembered as the fencer's next deadline.
+    ///
+    /// Returns `None` if `until` is `None`, or if a limit applies and no renewal has been
+    /// acknowledged.
     pub fn cap_deadline(
         &mut self,
         right: &WritePermission,
@@ -123,14 +149,19 @@ impl FailsafeLimitTracker {
         Some(until)
     }
 
-    /// The latest deadline that the fencer has or is about to get. `None`: it may have none.
+    /// Returns the latest deadline that the fencer has or is about to receive, or `None` if the
+    /// fencer may have no deadline. `fencer` is the deadline that the fencer has confirmed, with
+    /// its number.
     pub fn deadline(&self, fencer: Option<(RenewalNumber, ClockReading)>) -> Option<ClockReading> {
         let (_, confirmed) = fencer.filter(|(number, _)| *number > self.disarmed_after)?;
         Some(confirmed.later(self.latest_deadline))
     }
 
-    /// The limit that renewals name from now on, in milliseconds. `fencer` is the deadline that the fencer
-    /// has confirmed, with its number.
+    /// Returns the limit, in milliseconds, that lease renewals announce from now on, and binds the
+    /// agent to it. `fencer` is the deadline that the fencer has confirmed, with its number.
+    ///
+    /// Returns 0 (no limit) until the fencer has a deadline within the limit. Otherwise the
+    /// coordinators would rely on a limit that nothing enforces if the agent hangs.
     pub fn announce_limit_ms(
         &mut self,
         fencer: Option<(RenewalNumber, ClockReading)>,

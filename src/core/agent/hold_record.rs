@@ -1,14 +1,20 @@
-//! What a primary's agent stores, so that its next start can continue a hold or a pause (protocol.md K10).
+//! The record that a primary's agent stores so that, after an agent restart, the primary can
+//! continue in failsafe mode or under a pause without reaching the coordinators. This implements
+//! the failsafe state persistence rule (K10).
 //!
-//! The coordinators may not see that start. They prove the end of the primary by the promises of its last
-//! committed renewal, so the record must cover each promise before a renewal makes it:
+//! The coordinators may never learn of the restart. They decide that the primary has stopped from
+//! the promises in its last committed lease renewal, such as a time limit or the standbys that it
+//! depends on. If the new agent did not know those promises, the primary could keep accepting
+//! writes after a standby was promoted. So the record must include each promise before any renewal
+//! makes it:
 //!
 //! ```text
-//! a new promise ──> the record covers it ──> renewals make it ──> none of them can be the last in the log
-//!                                                                 ──> the record may drop it
+//! new promise ──> the record includes it ──> renewals make it
+//!             ──> none of those renewals can be the last in the Raft log ──> the record may drop it
 //! ```
-//! Without a record any promise is safe, because the next start then has no right until it reaches a
-//! coordinator.
+//!
+//! Without a record, any promise is safe, because a restarted agent then may not accept writes
+//! until it reaches a coordinator.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,44 +24,51 @@ use crate::id::{Epoch, Nonce};
 use crate::role::{FailsafePromise, RpoPromise, WitnessPromises};
 use crate::time::ClockReading;
 
-/// The record of one primary.
+/// The state that a restarted agent needs to keep its primary running in failsafe mode, or under a
+/// pause, without the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldRecord {
-    /// The record is valid only while this server runs.
+    /// The run of the database server to which this record applies. The record is invalid once that
+    /// server has stopped.
     pub server: ServerRun,
-    /// The terms of the last instruction.
+    /// The part of the coordinators' last instruction that determines how long the primary may
+    /// accept writes.
     pub terms: PrimaryTerms,
-    /// The promises that the next start must keep.
+    /// The promises from lease renewals that a restarted agent must keep.
     pub obligations: RenewalObligations,
-    /// The ttl of the last lease. A certificate of the witnesses lasts as long (K7).
+    /// TTL of the last lease. In failsafe mode, each confirmation by the witness standbys is valid
+    /// for the same time (the witness confirmation rule, K7).
     pub lease_ttl_ms: u64,
-    /// When an acknowledged renewal was sent. The hold limit counts from there, so a restart cannot extend
-    /// it.
+    /// When an acknowledged lease renewal was sent. The failsafe time limit counts from this
+    /// instant, so that an agent restart cannot extend it. `None` if no limit applies, or no
+    /// renewal was acknowledged.
     pub renewed_at: Option<ClockReading>,
 }
 
-/// One run of a primary's server under one fencer.
+/// Identifies one run of a primary's database server, from its start until it stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRun {
-    /// The epoch in which it is primary.
+    /// The epoch in which the server is the primary.
     pub epoch: Epoch,
-    /// The run of its fencer.
+    /// Identifies the fencer process that started the server.
     pub fencer: Nonce,
-    /// When that fencer started it.
+    /// When the fencer started the server.
     pub started_at: ClockReading,
 }
 
-/// Everything that renewals promise about the time after the lease.
+/// Everything that a primary's lease renewals promise about its behaviour after the lease has
+/// expired.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewalObligations {
-    /// The witnesses of a hold and of a hard RPO.
+    /// The witnesses: the standbys that must keep flushing the primary's WAL, for failsafe mode and
+    /// for a hard RPO.
     pub promises: WitnessPromises,
-    /// The hold limit.
+    /// How long the primary may continue in failsafe mode after its last renewal.
     pub limit: FailsafeLimit,
 }
 
 impl RenewalObligations {
-    /// The obligations that keep both these and the others.
+    /// Returns the obligations that satisfy both `self` and `other`.
     #[must_use]
     pub fn combined_with(&self, other: &Self) -> Self {
         Self {
@@ -64,7 +77,7 @@ impl RenewalObligations {
         }
     }
 
-    /// Whether an agent that keeps these also keeps the others.
+    /// True if an agent that keeps these obligations also keeps `other`.
     pub fn implies(&self, other: &Self) -> bool {
         let both = self.combined_with(other);
         let witnesses = |it: &'_ Self| it.promises.hold.as_ref().map(|hold| hold.witnesses.clone());
@@ -72,9 +85,13 @@ impl RenewalObligations {
             == (witnesses(self), &self.promises.rpo, self.limit)
     }
 
-    /// The part of `wanted` that these obligations cover. A renewal without a hold promises that the primary
-    /// ends with its lease, so if too little is covered, `named` is repeated, the hold of the renewals so
-    /// far.
+    /// Returns the part of the `desired` obligations that a lease renewal may promise, given that
+    /// `self` is what the stored record contains.
+    ///
+    /// An RPO or a time limit that the record does not cover is left out. The failsafe witnesses
+    /// cannot be left out, because a renewal without them promises that the primary stops when its
+    /// lease expires. If the record lacks a desired witness, the result therefore repeats `named`,
+    /// the failsafe promise of the renewals so far, or else the record's own.
     pub fn promisable_part(&self, desired: Self, named: Option<&FailsafePromise>) -> Self {
         let WitnessPromises { hold, rpo } = desired.promises;
         let hold = match (&self.promises.hold, hold) {

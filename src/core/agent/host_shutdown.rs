@@ -1,46 +1,58 @@
-//! What an agent does when its host shuts down: it lets the leader move the role, and then stops the server.
+//! Decides what an agent does while its host is shutting down.
+//!
+//! A primary's agent first gives the Raft leader time to switch over to a standby, and stops the
+//! server itself if no switchover happens. A standby's agent stays while a role change needs it.
+//! All waits are bounded, so that the agent exits before systemd's stop timeout.
 
 use crate::role::DesiredRole;
 use crate::role::observe::ServerRunState;
 use crate::time::Micros;
 
-/// The leader announces a switchover within this time, or cannot.
+/// How long a primary on a host that is shutting down waits for the Raft leader to announce a
+/// switchover. If none is announced by then, the agent assumes that no switchover is possible.
 pub const SWITCHOVER_ANNOUNCED_WITHIN: Micros = Micros::from_ms(3_000);
-/// The longest wait for a role change. systemd allows 90 s for the whole stop.
+/// Longest wait for a role change to finish. systemd allows 90 s for the whole shutdown of the
+/// agent.
 const ROLE_CHANGE_WITHIN: Micros = Micros::from_ms(40_000);
-/// The longest time until a primary has stopped.
+/// Time after the start of the host's shutdown at which the agent stops waiting for its primary to
+/// shut down cleanly.
 const STOPPED_WITHIN: Micros = Micros::from_ms(75_000);
 
-/// The next part of the way out.
+/// The agent's next action while its host is shutting down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShutdownAction {
-    /// The agent obeys its order as usual.
+    /// Keep running, and carry out the desired role as usual.
     Wait,
-    /// The primary keeps its role, stops in order while its lease is renewed, and stays down.
+    /// Shut the primary down cleanly and keep it down. The instance remains the primary, and the
+    /// agent keeps renewing its lease meanwhile.
     StopPrimary,
-    /// The agent stops what still runs, and ends.
+    /// Stop whatever is still running, and exit.
     Go,
 }
 
-/// What the agent knows.
+/// The facts from which the agent chooses its next action while its host is shutting down.
 #[derive(Clone, Copy, Debug)]
 pub struct ShutdownFacts<'a> {
-    /// Its newest order.
+    /// The newest desired role from the coordinators. `None` if the agent has received none.
     pub order: Option<&'a DesiredRole>,
-    /// What runs.
+    /// The current state of the database server.
     pub run: ServerRunState,
-    /// A switchover is announced to it.
+    /// True if the Raft leader has announced a switchover away from this primary.
     pub is_switchover_announced: bool,
-    /// A new primary needs this instance for its first commit, or a step must not be broken off.
+    /// True if a new primary needs this standby to acknowledge its first commit, or if a step is
+    /// running that must not be interrupted.
     pub is_needed: bool,
-    /// The lease holds, and its last renewal in the log names a pause or a hold. Its lapse would prove
-    /// nothing (E5, K8).
+    /// True if the lease is valid, and its last renewal in the Raft log allows the primary to
+    /// outlive the lease, under a pause or in failsafe mode.
+    ///
+    /// If the agent exited now, the expiry of the lease would not prove that the primary has
+    /// stopped (the maintenance pause rule, E5, and the witness fencing rule, K8).
     pub may_outlive_lease: bool,
-    /// Since the shutdown began.
+    /// Time since the host's shutdown began.
     pub waited: Micros,
 }
 
-/// What comes next.
+/// Returns the agent's next action while its host is shutting down.
 pub fn next_shutdown_action(facts: ShutdownFacts<'_>) -> ShutdownAction {
     let ShutdownFacts { order, run, is_switchover_announced, is_needed, may_outlive_lease, waited } =
         facts;
@@ -57,7 +69,7 @@ pub fn next_shutdown_action(facts: ShutdownFacts<'_>) -> ShutdownAction {
             ShutdownAction::Wait
         }
         Some(DesiredRole::Lead { .. }) => ShutdownAction::StopPrimary,
-        // A role change needs this instance's receipt.
+        // A failover or switchover is in progress, and needs this instance's fence acknowledgement.
         Some(
             DesiredRole::Resign { .. }
             | DesiredRole::Stop { .. }

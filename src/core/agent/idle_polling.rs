@@ -1,69 +1,91 @@
-//! How seldom an agent probes and reports while nothing happens (protocol.md Q).
+//! Intervals at which an agent probes its database and reports to the coordinators while nothing
+//! changes (protocol.md, section Q).
+//!
+//! A *busy* agent uses its configured interval. After two seconds without a change it is *idle*,
+//! and reports at every tick of 290 ms. If it also sees no sign of a fault, and the coordinators
+//! allow it, the agent switches to *idle polling*, in which it may skip ticks:
 //!
 //! ```text
-//!   beat               0         290       580       870       1160 ms
-//!   calm, any role     report    report    report    report    report
-//!   resting primary    report              report              report     each with a renewal
-//!   resting standby    report                                  report     each eighth with a renewal
-//!                      ping      ping      ping      ping      ping       to the primary's server
+//!   tick                    0         290       580       870       1160 ms
+//!   idle, any role          report    report    report    report    report
+//!   idle polling, primary   report              report              report   each with a renewal
+//!   idle polling, standby   report                                  report   every eighth with one
+//!                           ping      ping      ping      ping      ping     to the primary's server
 //! ```
-//! A resting agent reports news and doubts at once. So the leader may take its silence for "no change".
+//!
+//! During idle polling, an agent reports any change or sign of a fault immediately. The Raft leader
+//! can therefore take the absence of a report to mean that nothing has changed.
 
 use super::messages::Instruction;
 use crate::lease::holder::{IDLE_STANDBY_RENEW_INTERVAL, RenewalRate};
 use crate::role::DesiredRole;
 use crate::time::Micros;
 
-/// After this long without a word an agent is silent: even a calm one has missed two reports. Goal of
-/// the whole failover of a silent host: 0.9 s.
+/// An agent that has not reported for this long is considered unresponsive: even at one report per
+/// tick, it has missed two reports. The value is chosen so that the whole failover of a silent host
+/// can take 0.9 s.
 pub const SILENT_AFTER: Micros = Micros::from_ms(600);
-/// An agent is calm after this long without news, and rests after this long without a doubt.
+/// An agent becomes idle after this long without a change, and may begin idle polling after this
+/// long without a sign of a fault.
 pub const IDLE_AFTER: Micros = Micros::from_ms(2_000);
 
-/// A little less than the default interval of renewals, so that each renewal finds a report to go with.
+/// The basic interval of an idle agent's probes and reports. It is slightly shorter than the
+/// default interval of lease renewals, so that each renewal can be sent together with a report.
 pub const TICK_INTERVAL: Micros = Micros::from_ms(290);
-/// Between two reports of a resting primary whose certificates can stand in for its lease.
+/// Interval between the reports of a primary during idle polling. It applies only if the primary
+/// could continue in failsafe mode should its lease expire.
 pub const PRIMARY_IDLE_INTERVAL: Micros = Micros(2 * TICK_INTERVAL.0);
-/// Between two reports of a resting standby.
+/// Interval between the reports of a standby during idle polling.
 pub const STANDBY_IDLE_INTERVAL: Micros = Micros(4 * TICK_INTERVAL.0);
-/// Between two test commits, and between two logins, of a resting primary: 27,100 of each a day.
+/// Interval between test commits, and between test logins, on a primary during idle polling. That
+/// makes 27,100 of each per day.
 pub const IDLE_TEST_INTERVAL: Micros = Micros(11 * TICK_INTERVAL.0);
-/// A report and its renewal wait so long for a query of the server that is late.
+/// Longest time for which a report, and the lease renewal sent with it, wait for a slow query of
+/// the database.
 pub const LATE_QUERY_GRACE: Micros = Micros::from_ms(60);
-/// Q2: a standby reports a ping that the primary has not answered within this time.
+/// A standby reports at once if the primary has not answered its ping within this time (the
+/// immediate fault reporting rule, Q2).
 pub const PING_WITHIN: Micros = Micros::from_ms(120);
-/// Q3: a resting agent must answer the leader's call within this time.
+/// Time within which an idle agent must answer when the Raft leader asks it for a report (the idle
+/// agent wake-up rule, Q3).
 pub const WAKE_UP_TIMEOUT: Micros = Micros::from_ms(180);
-/// The nodes may hold the renewal of a resting agent back for so long, to put more of them into one entry.
+/// Longest time for which the coordinators may delay an idle agent's lease renewal, in order to
+/// batch several renewals into one Raft log entry.
 pub const RENEWAL_BATCH_DELAY: Micros = Micros::from_ms(100);
-/// Q5: a renewal is late when the newest acknowledged one was sent so long ago.
+/// Lease renewal counts as late when the newest acknowledged renewal was sent this long ago. The
+/// primary then prepares for failsafe mode (the late renewal fallback rule, Q5).
 pub const RENEWAL_LATE_AFTER: Micros = Micros::from_ms(850);
 
-// The leader hears of a calm agent in time although one of its reports is a whole interval late.
+// An agent that reports at every tick is not considered unresponsive, even if one report is a whole
+// tick late.
 const _: () = assert!(2 * TICK_INTERVAL.0 <= SILENT_AFTER.0);
-// A rare renewal goes with each eighth report.
+// A standby that renews its session only rarely sends the renewal with every eighth report.
 const _: () =
     assert!(8 * STANDBY_IDLE_INTERVAL.0 + LATE_QUERY_GRACE.0 == IDLE_STANDBY_RENEW_INTERVAL.0);
-// A silent primary is found as early as if each agent reported at each beat.
+// Idle polling must not delay the detection of a silent primary, compared with a report at every
+// tick.
 const _: () = assert!(TICK_INTERVAL.0 + PING_WITHIN.0 + WAKE_UP_TIMEOUT.0 <= SILENT_AFTER.0);
 const _: () = assert!(
     PRIMARY_IDLE_INTERVAL.0 + LATE_QUERY_GRACE.0 + RENEWAL_BATCH_DELAY.0 < RENEWAL_LATE_AFTER.0
 );
 
-/// How often an agent probes and reports.
+/// How often an agent probes its database and reports to the coordinators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PollingMode {
-    /// At its configured interval: it has had news lately.
+    /// Something changed recently, so the agent uses its configured interval.
     #[default]
     Busy,
-    /// At each beat.
+    /// Nothing changed recently, so the agent slows down to about one report per tick.
     Idle,
-    /// It reports at this interval, and its probes start no process.
+    /// Idle polling: the agent reports at this interval, and uses probes that start no server
+    /// process.
     Rest(Micros),
 }
 
 impl PollingMode {
-    /// The tempo at these times after the last news and the last doubt. `rest_ms` is that of the instruction.
+    /// Chooses the mode from the time since the last change (`since_news`) and the time since the
+    /// last sign of a fault (`since_doubt`). `rest_ms` is the idle polling interval that the
+    /// coordinators allow, or 0 if they forbid idle polling.
     pub fn choose(since_news: Micros, since_doubt: Micros, rest_ms: u64) -> Self {
         if since_news < IDLE_AFTER {
             Self::Busy
@@ -74,7 +96,7 @@ impl PollingMode {
         }
     }
 
-    /// The interval of a resting agent's reports.
+    /// Returns the interval between reports during idle polling, or `None` in the other modes.
     pub const fn idle_polling_interval(self) -> Option<Micros> {
         match self {
             Self::Rest(every) => Some(every),
@@ -82,12 +104,14 @@ impl PollingMode {
         }
     }
 
-    /// The value of [`crate::role::observe::Observation::rest_ms`].
+    /// Returns the interval between reports during idle polling, or 0 in the other modes. The agent
+    /// reports this value as `Observation::idle_interval_ms`.
     pub fn idle_polling_interval_ms(self) -> u64 {
         self.idle_polling_interval().map_or(0, Micros::as_ms)
     }
 
-    /// Between two reports of an agent that is configured to report each `every`.
+    /// Returns the interval between reports in this mode. `every` is the agent's configured
+    /// interval.
     pub const fn report_interval(self, every: Micros) -> Micros {
         match self {
             Self::Busy => every,
@@ -96,7 +120,9 @@ impl PollingMode {
         }
     }
 
-    /// The pace of renewals, for an agent that renews at `awake` unless it leaves out beats.
+    /// Returns the schedule of lease renewals for this mode. An agent that skips ticks renews
+    /// together with its less frequent reports. Otherwise the result is `awake`, the schedule that
+    /// applies without idle polling.
     pub fn renewal_schedule(self, awake: RenewalRate) -> RenewalRate {
         match (self, awake) {
             (Self::Rest(every), RenewalRate::Usual | RenewalRate::Idle)
@@ -108,7 +134,9 @@ impl PollingMode {
         }
     }
 
-    /// The same, with as few renewals and comparisons of clocks as the instruction allows.
+    /// Returns the schedule of lease renewals for this mode, with as few renewals and clock
+    /// comparisons as the coordinators' instruction allows. `awake` is the schedule that applies
+    /// without idle polling.
     pub fn instructed_renewal_schedule(
         self,
         awake: RenewalRate,
@@ -124,7 +152,8 @@ impl PollingMode {
     }
 }
 
-/// The interval of a calm agent that otherwise reports each `every`.
+/// Returns the report interval of an idle agent whose configured interval is `every`. The result is
+/// half as long again, but at most one tick, and never shorter than `every`.
 pub const fn idle_report_interval(every: Micros) -> Micros {
     let slower = every.0.saturating_add(every.0 / 2);
     if every.0 >= TICK_INTERVAL.0 {
@@ -136,7 +165,8 @@ pub const fn idle_report_interval(every: Micros) -> Micros {
     }
 }
 
-/// Whether an agent under this order holds no role and expects none, so that its session may idle.
+/// True if an instance with this desired role is not the primary and does not expect to become it,
+/// so that its agent may renew its session less often.
 pub const fn allows_idle_session(order: &DesiredRole) -> bool {
     matches!(order, DesiredRole::Follow { .. } | DesiredRole::Quarantined)
 }

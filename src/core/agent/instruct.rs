@@ -1,4 +1,9 @@
-//! The instruction that a node sends to an agent: the agent's row, and the facts that it needs to obey it.
+//! Builds the instruction that a coordinator sends to an agent. The instruction contains the
+//! instance's desired role, and everything else from the replicated state machine that the agent
+//! needs to carry it out.
+//!
+//! The coordinator keeps a copy of one service's rows, updates the copy as changes are applied, and
+//! derives each instance's instruction from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,37 +39,41 @@ use crate::time::{Micros, WallMs};
 use crate::timing::{Timing, TtlRequest};
 use crate::verify::VerifyOrder;
 
-/// The rows of one service.
+/// A copy of those rows of the replicated state machine from which the instructions for one
+/// service's agents are built.
 #[derive(Clone, Debug, Default)]
 pub struct InstructionRows {
-    /// Which life of the cluster, and the revision that last changed one of the rows.
+    /// The cluster incarnation and the revision up to which these rows are current.
     pub read_at: (Incarnation, Revision),
-    /// Its declaration; `None`: there is no such service.
+    /// The service's declaration. `None` if the service does not exist.
     pub service: Option<Arc<DeclaredService>>,
-    /// Its role; `None`: no agent of it was ever started.
+    /// The service's role state: its primary, epoch and instances. `None` if none of its agents has
+    /// ever started.
     pub role: Option<Arc<ServiceRole>>,
-    /// The level of the cluster.
+    /// The cluster's feature level, which determines the features that all coordinators support.
     pub feature_level: u32,
-    /// The timing of the cluster.
+    /// The cluster's timing parameters. `None` only in the default value.
     pub timing: Option<Timing>,
-    /// Its newest operation.
+    /// The service's newest operation, such as a failover or a switchover, with its id.
     pub operation: Option<(Revision, Arc<RoleOperation>)>,
-    /// Its settings, and the work on its instances.
+    /// The service's PostgreSQL settings, and the maintenance tasks for its instances.
     pub maintenance: Option<Arc<Maintenance>>,
-    /// The drill whose step has begun or ended last.
+    /// The drill (a rehearsed fault) of this service in which a step most recently began or ended.
     pub drill: Option<Arc<DrillRow>>,
-    /// Its order as a site of a pair.
+    /// The desired state of the service as one half of an active-active pair. `None` if it belongs
+    /// to no pair.
     pub site: Option<SiteOrder>,
-    /// Its newest cutover.
+    /// The service's newest cutover (a restore or a major upgrade, which replaces all its data).
     pub cutover: Option<Arc<CutoverRow>>,
-    /// The levels of its agents, and the goals of its operations.
+    /// Additional state of the service, such as the feature levels of its agents and the goals of
+    /// its operations.
     pub extras: Option<Arc<ServiceExtras>>,
-    /// Its newest verification, and that of its pair.
+    /// The newest data verification of the service, and that of its active-active pair.
     pub verifications: VerificationList,
 }
 
 impl InstructionRows {
-    /// The rows of `service` in `state`.
+    /// Copies the rows of `service` from `state`.
     pub fn from_state(state: &ReplicatedState, service: &ServiceName) -> Self {
         let role = state.roles().get(service).cloned();
         let newest = role.as_ref().and_then(|role| role.operation);
@@ -92,6 +101,7 @@ impl InstructionRows {
         }
     }
 
+    /// Updates the rows with a change that was applied at the incarnation and revision `at`.
     pub fn apply_change(&mut self, at: (Incarnation, Revision), change: &RowChange) {
         self.read_at = at;
         match change {
@@ -119,8 +129,8 @@ impl InstructionRows {
     }
 }
 
-/// The instruction for `instance`, whose agent speaks over `session`; `None`: the log knows of no
-/// start of it, or it is declared no more.
+/// Builds the instruction for `instance`, whose agent is connected with `session`. Returns `None`
+/// if the Raft log has recorded no start of that agent, or if the instance is no longer declared.
 pub fn build_instruction(
     rows: &InstructionRows,
     instance: &InstanceName,
@@ -129,7 +139,8 @@ pub fn build_instruction(
     let (service, role) = (rows.service.as_ref()?, rows.role.as_ref()?);
     let declared = service.spec.instances.iter().any(|one| one.name == *instance);
     let row = role.instances.get(instance).filter(|_| declared)?;
-    // Another session's mark would be named in vain, and one that is over must not be named.
+    // Send the lease only to the session that owns it. Renewing another session's lease would be
+    // useless, and a lease that has ended must not be renewed.
     let lease = role.lease.as_ref().filter(|lease| lease.session == session);
     let holds = role.holder.as_ref() == Some(instance);
     let newest = rows.operation.as_ref().filter(|(_, row)| is_announced_switchover(row, role));
@@ -145,7 +156,8 @@ pub fn build_instruction(
     if let Some(settings) =
         settings.as_mut().filter(|_| cutover.is_some_and(|it| it.pauses_replay_of(instance)))
     {
-        // PostgreSQL's highest value: the standby must not pass the moment while it is copied.
+        // Use PostgreSQL's maximum delay, so that the standby does not replay past the restore's
+        // target time while it is being copied.
         settings.parameters.insert("recovery_min_apply_delay".to_owned(), i32::MAX.to_string());
     }
     let extras = (rows.feature_level >= SERVICE_EXTRAS_LEVEL)
@@ -217,7 +229,11 @@ pub fn build_instruction(
     })
 }
 
-/// D20. The candidate of a switchover returns to the primary, whose shutdown waits only for its own streams.
+/// Maps each standby that should stream from another standby to that upstream (the cascading
+/// replication rule, D20).
+///
+/// The candidate of a planned switchover is left out and streams from the primary, because the
+/// primary's shutdown waits only for the standbys that are connected to it directly.
 fn cascading_upstreams(
     rows: &InstructionRows,
     spec: &ServiceSpec,
@@ -234,14 +250,17 @@ fn cascading_upstreams(
     streams
 }
 
-/// Q1: the time between two reports of a resting agent; `None`: it must not rest.
+/// Returns the interval between the agent's reports during idle polling, or `None` if idle polling
+/// is not allowed now, for example during a role change. This implements the idle polling
+/// eligibility rule (Q1).
 fn idle_polling_interval(
     rows: &InstructionRows,
     spec: &ServiceSpec,
     role: &ServiceRole,
     is_primary: bool,
 ) -> Option<Micros> {
-    /// The agents' default. A certificate covers the difference to a larger one.
+    /// The agents' default for the time that fencing a server takes. If an agent is configured with
+    /// more, quorum confirmations (failsafe mode) bridge the difference.
     const FENCE_BUDGET_MS: u64 = 250;
     let former = rows.extras.iter().flat_map(|row| row.former_names.iter().flatten());
     let is_busy = role.fence.is_some()
@@ -258,31 +277,35 @@ fn idle_polling_interval(
         return None;
     }
     let policy = &spec.policy;
-    // C6 must hold for the longer interval too.
+    // The lease timing budget (C6) must also be met with the longer renewal interval.
     let ask = TtlRequest {
         ttl_ms: policy.ttl_ms,
         renew_interval_ms: PRIMARY_IDLE_INTERVAL.saturating_add(LATE_QUERY_GRACE).as_ms(),
         fence_budget_ms: FENCE_BUDGET_MS + RENEWAL_BATCH_DELAY.as_ms(),
     };
     let fits = rows.timing.is_some_and(|timing| timing.allows(&ask));
-    // The answer to a call does not come from another region in time.
+    // An agent in another region could not answer the leader's wake-up call in time.
     let is_near = rows.timing.is_some_and(|timing| timing.round_ms <= Timing::LAN.round_ms)
         && spec.instances.windows(2).all(|two| two[0].locality.region == two[1].locality.region);
-    // Without certificates, the watermarks in the renewals bound the loss, and the lease is the only right.
+    // A primary that cannot use quorum confirmations (failsafe mode) must keep renewing often. The
+    // lease is then its only permission to accept writes, and the WAL positions in its renewals
+    // bound the data loss.
     let certifies = policy.mode == ReplicationMode::Quorum
         && policy.on_coordinator_loss == CoordinatorLoss::Hold
         && role.set.as_ref().is_some_and(|set| !set.is_degraded());
-    // The lease must outlast each pause of the host that the policy wants to sit out.
+    // The lease must outlast any stall of the host that the policy tolerates without a failover.
     let has_lease_margin = 2 * policy.detection.silent_host_ms <= policy.ttl_ms;
     Some(match (fits && is_near && rows.site.is_none(), is_primary) {
-        // K8: the wait after a witness's last flush begins with the report of its position.
+        // A standby that can be a witness reports at every tick. Under the witness fencing rule
+        // (K8), a failover's wait begins only when the witness's last position is reported.
         (true, false) if !policy.uses_witness_failsafe() => STANDBY_IDLE_INTERVAL,
         (true, true) if certifies && has_lease_margin => PRIMARY_IDLE_INTERVAL,
         _ => TICK_INTERVAL,
     })
 }
 
-/// The order ends with the beginning of a role change, so that no reader of a verification delays one.
+/// Returns the data verification that the primary should run, if any. The verification is withdrawn
+/// as soon as a role change begins, so that its queries cannot delay the role change.
 fn verification_to_run(
     rows: &InstructionRows,
     service: &ServiceName,
@@ -303,11 +326,15 @@ fn verification_to_run(
     })
 }
 
+/// Returns the time up to which backups may contain a data difference that a verification has
+/// found. `None` if no backup is suspect.
 fn backups_suspect_until(rows: &InstructionRows) -> Option<WallMs> {
     rows.verifications.iter().filter_map(|(_, row)| row.backups_suspect_until()).max()
 }
 
-/// The sentence of the condition `data_differs`. The primaries of both sites show the differences of a pair.
+/// Returns the description of the `data_differs` condition for this instance, or `None` if no
+/// verification has found a difference in its data. A difference between the two halves of an
+/// active-active pair is shown on both primaries.
 fn describe_data_difference(
     rows: &InstructionRows,
     service: &ServiceName,
@@ -323,7 +350,7 @@ fn describe_data_difference(
     })
 }
 
-/// Whether two instructions say the same, whatever revision they were read from.
+/// True if two instructions are equal, apart from the revision at which they were built.
 pub fn has_same_content(one: &Instruction, other: &Instruction) -> bool {
     let read_at = one.read_at;
     *one == Instruction { read_at, ..other.clone() }

@@ -1,8 +1,10 @@
-//! What an agent knows of its database, kept between looks: what was seen and when, what its own steps
-//! have changed, and how that becomes the world of [`super::next`] and an observation for the coordinators.
+//! The agent's knowledge of its own database, kept between polls: what the agent last observed and
+//! when, and what its own steps have changed since. From this knowledge the module builds the input
+//! of [`super::next`], which chooses the next step, and the report for the coordinators.
 //!
-//! It must never look at a clock: each reading comes from the shell, and what was seen too long ago says
-//! nothing of now. What steps change is in [`super::deeds`], lowered commits in [`super::lowered`].
+//! The module never reads a clock. The caller passes in the time, and an old poll result does not
+//! count as evidence that the server still answers. The effects of steps are in [`super::deeds`],
+//! and the handling of a lowered `synchronous_commit` is in [`super::lowered`].
 
 use std::collections::BTreeMap;
 
@@ -27,178 +29,226 @@ use crate::role::{
 use crate::spec::EngineKind;
 use crate::time::{ClockReading, Micros};
 
-/// An answer older than this says nothing about now.
+/// A poll result older than this no longer shows that the server answers queries.
 const POLL_RESULT_VALID_FOR: Micros = Micros::from_ms(1_500);
-/// A sender says something each second at least: a stream that is silent for longer brings nothing.
+/// A replication stream that has delivered nothing for this long is considered dead. A working
+/// walsender sends a message at least once per second.
 pub const STREAM_SILENT_MS: u64 = 5_000;
-/// A primary that has no right to let clients in for this long is withdrawn. Most interruptions are shorter,
-/// and end without a restart; in most longer ones another instance is primary.
+/// A primary that has had to reject clients for this long is stopped, so that clients try their
+/// next host. Most interruptions are shorter, and end without a restart. In most longer ones,
+/// another instance has become the primary.
 const STOP_AFTER_REJECTING_CLIENTS: Micros = Micros::from_ms(15_000);
-/// A standby that does not stream for this long is closed to readers for more than a moment.
+/// A standby that has not streamed for this long is considered disconnected, and not just
+/// reconnecting.
 pub(super) const DISCONNECTED_AFTER: Micros = Micros::from_ms(1_000);
-/// A standby that still does not stream after this long is compared with its upstream once more.
+/// If a standby still does not stream after this long, its WAL is compared with its upstream's
+/// history again.
 const COMPARE_AGAIN_AFTER: Micros = Micros::from_ms(30_000);
-/// A look at the names is at most this old when it is heard of.
+/// How long an unexpected `synchronous_standby_names` must persist before the agent rewrites the
+/// setting. A poll result can be this old when it arrives, and so may predate the agent's own last
+/// change.
 const SYNC_MISMATCH_REPAIRED_AFTER: Micros = Micros::from_ms(500);
 
-/// What the agent was told, beyond the notebook.
+/// What the agent has learned from the coordinators, and derived from their instructions. Unlike
+/// the agent state file, this is kept only in memory.
 #[derive(Clone, Debug, Default)]
 pub struct LogView {
-    /// The log has accepted this start.
+    /// True if the Raft log has accepted this start of the agent.
     pub is_start_accepted: bool,
-    /// Writes may be served now.
+    /// True if the primary may accept writes now, under its lease or in failsafe mode.
     pub may_serve: bool,
-    /// The lease is confirmed and held.
+    /// True if the coordinators have confirmed this instance's lease as primary, and the lease has
+    /// not expired.
     pub holds_lease: bool,
-    /// Lowered commits are not only told of.
+    /// True if the policy's `on_lowered_sync` is `strict`: the agent locks out clients whose
+    /// commits skip the synchronous standbys, instead of only reporting them.
     pub is_sync_strict: bool,
-    /// It is likely to be the next primary.
+    /// True if this instance is likely to be the next primary.
     pub is_expected_primary: bool,
-    /// The first timeline that a promotion may begin; 0: not said yet.
+    /// The lowest timeline number that a promotion may use. 0 if the coordinators have not sent one
+    /// yet.
     pub timeline: u32,
-    /// The epoch whose promotion the log knows of.
+    /// The epoch for which the Raft log has recorded a completed promotion.
     pub promoted_epoch: Epoch,
-    /// The log knows of it, and its routes wait for this agent's word.
+    /// True if the promotion is recorded, but clients are not routed to this primary until the
+    /// agent reports the promotion again. This happens after a fence was aborted.
     pub is_route_closed: bool,
-    /// The set the log knows to be covered.
+    /// Revision of the set of synchronous standbys that, according to the Raft log, has all
+    /// previously acknowledged commits. `None` if the current set is not known to have them.
     pub covered_sync_set: Option<Revision>,
-    /// The best receipt of this instance in the log.
+    /// This instance's strongest fence acknowledgement in the Raft log: the fence, what the
+    /// instance has proved, and its WAL position.
     pub committed_fence_ack: Option<(Revision, FenceAckKind, Option<Position>)>,
-    /// The instance it is to follow answers connections.
+    /// True if the instance from which this standby should stream answers connection attempts.
     pub upstream_answers: bool,
-    /// The instance behind each address.
+    /// Maps each `host:port` address to the instance that has that address.
     pub instances_by_address: BTreeMap<String, InstanceName>,
-    /// The work that operators asked for, if it is this instance's turn.
+    /// The maintenance task (restart, reload or reinit) that operators requested, with its id, if
+    /// it is this instance's turn.
     pub maintenance_task: Option<(Revision, MaintenanceKind)>,
-    /// The service is a site of a pair.
+    /// True if the service is one half of an active-active pair.
     pub is_site: bool,
-    /// What a cutover demands.
+    /// How far a cutover (a restore or a major upgrade) requires this instance to stop.
     pub cutover_halt: HaltLevel,
-    /// How the other region stands to the hard RPO.
+    /// How close the replication lag to another region is to the hard RPO.
     pub rpo_lag: RpoLag,
-    /// A drill cuts the replication of this standby.
+    /// True if a drill is interrupting this standby's replication on purpose.
     pub is_replication_cut: bool,
-    /// What the instance does about an outside primary.
+    /// Whether and from where this instance should stream, if the service follows an external
+    /// primary that Regent does not manage.
     pub external_source_action: ExternalFollowAction,
 }
 
-/// Everything local.
+/// Everything that the agent knows in memory about its own database: the data directory, the
+/// running server, and the effects of the agent's steps.
 #[derive(Debug)]
 pub struct LocalInstanceState {
+    /// The name of this instance.
     pub(super) instance_name: InstanceName,
-    /// The engine that the host's configuration names.
+    /// The database engine, as set in the agent's configuration file.
     pub engine: EngineKind,
-    /// The history that a driver has named last.
+    /// The replication history that the driver last reported. Used only for engines that are
+    /// managed through a driver.
     pub history: Option<HistoryName>,
-    /// A program has failed its health check too often.
+    /// True if the managed program (the `Exec` engine) has failed its health check too many times.
     pub is_unhealthy: bool,
-    /// What lies on disk.
+    /// The state of the data directory, including the role in which the server would start.
     pub data: DataDirState,
-    /// Its identity, as it was last read.
+    /// The system identifier that was last read from the data directory.
     pub system_id: u64,
-    /// Of the data directory.
+    /// The generation number of the data directory. Each clone or rewind begins a new generation.
     pub data_generation: u64,
-    /// A process of it runs, as the fencer says.
+    /// True if the fencer reports that a process of the server is running.
     pub running: bool,
-    /// Asked to stop, not gone yet.
+    /// True if the agent has begun to stop the server, and that step has not ended yet.
     pub stopping: bool,
-    /// Its postmaster crashed, and what is left of it is being ended.
+    /// True if the postmaster has crashed, and its remaining processes are being killed.
     pub crashed: bool,
-    /// A rewind or a clone is under way.
+    /// True while a rewind or a clone is in progress.
     pub rebuilding: bool,
-    /// What this run was last seen to be, and when that was heard.
+    /// The result of the last poll of the running server, and when that result arrived. `None` if
+    /// the server has not answered since it started.
     pub last_poll: Option<(ServerSnapshot, ClockReading)>,
-    /// Read before that look was begun: what was acknowledged by then lies in it.
+    /// A time just before the last answered poll began. The WAL position from that poll includes
+    /// every commit that was acknowledged by this time.
     pub poll_started_at: ClockReading,
-    /// The newest probe.
+    /// The result of the most recent test login.
     pub login_probe: LoginProbeResult,
-    /// Since when probes fail.
+    /// When test logins began to fail. `None` if they are not failing.
     pub logins_failing_since: Option<ClockReading>,
-    /// While they fail: the server's first process works all the same.
+    /// True if the postmaster still shows activity although test logins fail.
     pub is_postmaster_active: bool,
-    /// When the newest own commit was heard of, and whether it returned.
+    /// When the result of the most recent test commit arrived, and whether that commit completed in
+    /// time.
     pub last_test_commit: Option<(ClockReading, bool)>,
-    /// The others have slots here.
+    /// True if this server has a replication slot for each other instance.
     pub has_slots: bool,
-    /// The epoch under which this run has set its gates.
+    /// The epoch for which the write gates of an active-active pair were set since the server
+    /// started. `Epoch::NONE` if they have not been set.
     pub write_gates_epoch: Epoch,
-    /// The set whose names are on disk and loaded.
+    /// Revision of the set of synchronous standbys that is written to `synchronous_standby_names`
+    /// and loaded. `None` if the setting must be written again.
     pub loaded_sync_set: Option<Revision>,
-    /// Those names, as PostgreSQL shows them.
+    /// The value of `synchronous_standby_names` that the agent last set, as PostgreSQL shows it.
     pub expected_sync_names: String,
-    /// Since when PostgreSQL shows other names than those that were set.
+    /// Since when the primary has shown a `synchronous_standby_names` that the agent did not set,
+    /// or a server-wide lowered `synchronous_commit`. `None` if both settings are as expected.
     pub sync_mismatch_since: Option<ClockReading>,
-    /// Sessions of clients whose commits wait for less than the set.
+    /// Client sessions that have lowered `synchronous_commit`, so that their commits do not wait
+    /// for the synchronous standbys.
     pub lowered_sessions: LoweredSessionScan,
-    /// What the access list refuses for that; `None`: not looked at yet.
+    /// The roles and databases that the access rules deny because they lower `synchronous_commit`.
+    /// `None` if the agent does not know yet what the rules deny.
     pub refused_overrides: Option<Vec<SyncCommitOverride>>,
-    /// The set that is in force everywhere.
+    /// Revision of the set of synchronous standbys that every server process is known to use.
+    /// `None` if no set is known to be in effect.
     pub sync_set_in_effect: Option<Revision>,
-    /// The switchover that is announced, and since when this run knows of it.
+    /// The id of the switchover that the Raft leader has announced, and when the agent learned of
+    /// it during this run of the server.
     pub announced_switchover: Option<(Revision, ClockReading)>,
-    /// The one that this run has checkpointed for, and when.
+    /// The id of the switchover for which the running server has completed a checkpoint, and when
+    /// the checkpoint completed.
     pub prepared_switchover: Option<(Revision, ClockReading)>,
-    /// Clients may connect: to write, or at a standby to read.
+    /// True if clients may connect: to write on a primary, or to read on a standby.
     pub accepts_clients: bool,
-    /// Clients were in when this start of the agent took over: that counts from when it may serve.
+    /// True if the server accepted clients when this agent process took it over. The agent treats
+    /// the server as accepting clients only once the instance may accept writes.
     pub had_clients_at_takeover: bool,
-    /// Clients may log in, and are refused whatever they ask.
+    /// True if clients can log in to this standby, but all their queries are refused.
     pub allows_login_only: bool,
-    /// Primary: since when it has kept clients out.
+    /// Since when this primary has been rejecting clients. `None` on a standby, and while clients
+    /// are accepted.
     pub rejecting_clients_since: Option<ClockReading>,
-    /// Where the upstream's WAL ended, as the stream said last.
+    /// The end of the upstream's WAL, as last reported over the replication stream. 0 if unknown.
     pub upstream_wal_end: Lsn,
-    /// Shutting clients out failed half-way: new ones may be kept out already.
+    /// True if the server's access rules may differ from what the agent assumes, for example
+    /// because a step to reject clients failed halfway. The rules must then be applied again.
     pub is_access_uncertain: bool,
-    /// No client is in, or can get in: it was started so, or shut since.
+    /// True if it is certain that no client is connected or can connect, because the server was
+    /// started that way or all clients were locked out since.
     pub are_clients_locked_out: bool,
-    /// This primary has let clients in since its start. A session may have outlasted each later shutting out.
+    /// True if this primary has accepted clients at any time since it started. A client session may
+    /// have survived every later attempt to lock clients out.
     pub has_accepted_clients: bool,
-    /// No commit returns: the names match no standby, in each process of the server (H7).
+    /// True if no commit can complete, because every server process uses a
+    /// `synchronous_standby_names` that matches no standby. The agent blocks commits in this way to
+    /// keep a hard RPO (the recovery point deadline rule, H7).
     pub are_commits_blocked: bool,
-    /// Highest epoch this run has written.
+    /// The highest epoch that is known to be in this instance's WAL.
     pub written_epoch: Epoch,
-    /// Highest epoch whose first transaction was begun. While that commit waits for a standby, no query on
-    /// this server sees it, although it is in the WAL and other standbys replay it.
+    /// The highest epoch whose first transaction the agent has begun. While that commit waits for a
+    /// standby, no query on this server can see it, although it is already in the WAL and other
+    /// standbys replay it.
     pub(super) begun_epoch: Epoch,
-    /// Since when a standby that has an upstream does not stream.
+    /// Since when this standby has had an upstream configured without streaming from it. `None` if
+    /// it streams, or has no upstream.
     pub not_streaming_since: Option<ClockReading>,
-    /// What the upstream has answered meanwhile.
+    /// How the upstream has answered the agent's role checks since this standby stopped streaming.
     pub(super) upstream_checks: UpstreamProbes,
-    /// Whether its WAL left the upstream's history.
+    /// Whether this instance's WAL has diverged from its upstream's history. `None` if the two have
+    /// not been compared, or must be compared again.
     pub diverged: Option<bool>,
-    /// Standby: its server replays nothing more until it is started with higher settings.
+    /// True if this standby cannot continue to replay WAL until it restarts with higher values for
+    /// settings such as `max_connections`.
     pub are_settings_too_low: bool,
-    /// Everything received is replayed up to here.
+    /// The end of the standby's WAL, once the standby has replayed everything that it received.
+    /// `None` until then.
     pub replayed_end: Option<Position>,
-    /// Where its WAL ends, of one that is down.
+    /// The end of the WAL of a stopped server. `None` if the server is running, or the end has not
+    /// been determined.
     pub stopped_wal_end: Option<Position>,
-    /// The last end of the postmaster was an orderly shutdown.
+    /// True if the agent last stopped the server with a clean shutdown.
     pub was_shut_down_cleanly: bool,
-    /// The last end was orderly, and by a person's command.
+    /// True if the server last stopped because an operator shut it down cleanly.
     pub was_stopped_by_operator: bool,
-    /// The agent restarts the primary in place, and the next run has not begun. The fencer and the step
-    /// both report the end, in any order, and the fencer does not know that a start follows.
+    /// True while the agent is restarting the primary in place, and the new server has not started
+    /// yet. Both the fencer and the restart step report the stop, in either order, and the fencer
+    /// does not know that a start will follow.
     pub(super) restarting: bool,
-    /// The last end of everything is proven.
+    /// True if the kernel confirmed that no process was left when the server last stopped.
     pub is_exit_proven: bool,
-    /// The receipt of the newest end that was heard of.
+    /// Sequence number of the newest server exit that the fencer has reported.
     pub last_exit_sequence: u64,
-    /// What the agent does now, and what keeps it from it.
+    /// A description, for operators, of the step that the agent is running or of what prevents it.
+    /// Empty if there is no such step.
     pub activity: String,
-    /// What went wrong last.
+    /// A description of the most recent error, for operators.
     pub problem: String,
-    /// What keeps the instance from doing its part, as the senses say.
+    /// The problems that the agent's probes have found, such as a stalled disk or refused logins.
     pub conditions: InstanceConditions,
-    /// The newest work that is done.
+    /// The id of the newest maintenance task that this instance has completed.
     pub completed_maintenance: Revision,
-    /// A restart would lower a setting that standbys need at least as high.
+    /// True if a restart would lower a setting, such as `max_connections`, that must be at least as
+    /// high on the standbys as on the primary.
     pub restart_lowers_setting: bool,
+    /// The state of cascading replication: which standby this instance should stream from, and
+    /// which one it uses now.
     pub(super) relay: super::relay::RelayState,
 }
 
 impl LocalInstanceState {
-    /// Nothing is known yet.
+    /// Creates the state for the instance `me`, before anything is known about its data directory
+    /// or its server.
     pub fn new(instance_name: InstanceName) -> Self {
         Self {
             instance_name,
@@ -259,8 +309,11 @@ impl LocalInstanceState {
         }
     }
 
-    /// What lies on disk, as it was found. The upstream is not believed from a file: "itself"
-    /// stands for "not known", which no directive asks for.
+    /// Records what the agent found in the data directory.
+    ///
+    /// The upstream in a standby's configuration file is not trusted. The instance's own name is
+    /// stored instead, which means "unknown". No directive specifies that upstream, so the agent
+    /// always sets the upstream again.
     pub fn record_data_directory(&mut self, found: DataDirContents) {
         self.data = match found {
             DataDirContents::Empty => DataDirState::Empty,
@@ -278,10 +331,12 @@ impl LocalInstanceState {
         };
     }
 
-    /// A look was answered, which was begun at `asked`.
+    /// Records the result of a poll of the running server. `asked` is the time at which the poll
+    /// began.
     pub fn record_poll(&mut self, asked: ClockReading, seen: ServerSnapshot, now: ClockReading) {
         if self.last_poll.is_none() && self.logins_failing_since.take().is_some() {
-            // The server refused these logins while it started. That is no stall.
+            // These logins failed only because the server was still starting, so they must not
+            // count as a stall.
             self.login_probe = LoginProbeResult::Unknown;
         }
         let flushed_more = |(last, _): &(ServerSnapshot, _)| last.position.end < seen.position.end;
@@ -291,7 +346,8 @@ impl LocalInstanceState {
         self.poll_started_at = asked;
         self.written_epoch = self.written_epoch.max(seen.position.epoch);
         if !seen.in_recovery {
-            // A promotion that outlasted its step: it is not closed on disk any more.
+            // The server is out of recovery, for example because a promotion completed after its
+            // step had ended. So the data directory would now start as a primary.
             self.data = DataDirState::Present(StartupRole::Primary);
         }
         let wants = matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))));
@@ -300,7 +356,8 @@ impl LocalInstanceState {
             self.note_replay(&seen);
             let since = *self.not_streaming_since.get_or_insert(now);
             if now.since(since) >= COMPARE_AGAIN_AFTER {
-                // What was found then is not so any more: the WAL it needs may be gone.
+                // The last comparison with the upstream is outdated: the WAL that this standby
+                // needs may have been removed since.
                 self.diverged = None;
             }
         } else {
@@ -316,8 +373,9 @@ impl LocalInstanceState {
         self.last_poll = Some((seen, now));
     }
 
-    /// How far what it has replayed is behind its primary, as far as that is known here: WAL that has not
-    /// even arrived counts.
+    /// Returns how many bytes of WAL this standby still has to replay, as far as it knows. This
+    /// includes WAL that the upstream has but the standby has not received yet. Returns 0 if the
+    /// server is not a standby.
     pub fn lag_bytes(&self) -> u64 {
         let Some((seen, _)) = self.last_poll.as_ref().filter(|(seen, _)| seen.in_recovery) else {
             return 0;
@@ -325,8 +383,12 @@ impl LocalInstanceState {
         seen.replay_lag_bytes.max(self.upstream_wal_end.0.saturating_sub(seen.replayed_lsn()))
     }
 
-    /// Names that were changed by hand are in force no more, and are to be set again; whether that was
-    /// found just now. Not at the first sight of them: a look may be older than the last change of ours.
+    /// Detects that someone has changed `synchronous_standby_names` on the primary, or has lowered
+    /// `synchronous_commit` for the whole server. If so, marks the set of synchronous standbys as
+    /// no longer in effect, so that the agent writes it again, and returns true.
+    ///
+    /// The mismatch must persist for `SYNC_MISMATCH_REPAIRED_AFTER`, because a single poll result
+    /// may predate the agent's own last change.
     pub fn detect_sync_tampering(&mut self, now: ClockReading) -> bool {
         let has_names = self.sync_set_in_effect.is_some() || self.are_commits_blocked;
         if !has_names
@@ -346,25 +408,29 @@ impl LocalInstanceState {
         are_strange
     }
 
-    /// The names that PostgreSQL shows.
+    /// Returns the value of `synchronous_standby_names` from the last poll, or an empty string if
+    /// there was no poll.
     pub fn observed_sync_names(&self) -> &str {
         self.last_poll.as_ref().map_or("", |(seen, _)| seen.sync_names.as_str())
     }
 
-    /// Whether the names that PostgreSQL shows are those of the set in force.
+    /// True if the last poll showed the value of `synchronous_standby_names` that the agent had
+    /// set.
     pub fn has_expected_sync_names(&self) -> bool {
         self.last_poll.as_ref().is_some_and(|(seen, _)| seen.sync_names == self.expected_sync_names)
     }
 
-    /// Whether a walreceiver streamed at the last look.
+    /// True if the last poll showed a walreceiver that was streaming and had recently received a
+    /// message.
     pub fn is_streaming(&self) -> bool {
         let receiver = self.last_poll.as_ref().and_then(|(seen, _)| seen.receiver.as_ref());
         receiver
             .is_some_and(|receiver| receiver.is_streaming && receiver.silent_ms < STREAM_SILENT_MS)
     }
 
-    /// Standby: its server receives from its upstream on disk. A stream that it was only just told
-    /// to leave is none: what came over that may be nowhere else.
+    /// True if this standby streams from the upstream that is configured on disk. A remaining
+    /// stream from the previous upstream does not count, because the WAL received over that stream
+    /// may exist nowhere else.
     pub(super) fn streams_from_upstream(&self, from_log: &LogView) -> bool {
         let DataDirState::Present(StartupRole::Standby(Some(upstream))) = &self.data else {
             return false;
@@ -374,14 +440,14 @@ impl LocalInstanceState {
         receiver.is_some_and(|it| from_log.instances_by_address.get(&it.address) == Some(upstream))
     }
 
-    /// A fresh connection was made, within so many milliseconds.
+    /// Records that a test login succeeded, and took `took_ms` milliseconds.
     pub fn record_login_success(&mut self, took_ms: u64) {
         (self.logins_failing_since, self.is_postmaster_active) = (None, false);
         self.login_probe = LoginProbeResult::Answered(took_ms);
     }
 
-    /// A fresh connection that was begun at `begun` was not made. `works`: the server's first process did
-    /// something meanwhile.
+    /// Records that a test login, started at `begun`, failed with the error `why`. `works` is true
+    /// if the postmaster showed any activity in the meantime.
     pub fn record_login_failure(
         &mut self,
         reason: String,
@@ -394,13 +460,17 @@ impl LocalInstanceState {
         self.login_probe = LoginProbeResult::Failed { since_ms: now.since(since).as_ms(), reason };
     }
 
-    /// An own commit returned, or did not in time.
+    /// Records the result of a test commit. `returned` is false if the commit did not complete in
+    /// time.
     pub fn record_test_commit(&mut self, returned: bool, now: ClockReading) {
         self.last_test_commit = Some((now, returned));
     }
 
-    /// What is announced to it, if it serves: whether that is another switchover than before, or none any
-    /// more. It is prepared for that one only.
+    /// Records the id of the switchover that the Raft leader has announced, or `None` if there is
+    /// none. An announcement counts only on a primary that serves clients.
+    ///
+    /// Returns true if the announcement changed. A checkpoint made for the previous switchover then
+    /// no longer counts.
     pub fn record_switchover_announcement(
         &mut self,
         from_log: Option<Revision>,
@@ -415,7 +485,8 @@ impl LocalInstanceState {
         changes
     }
 
-    /// What a stop would have to write is written; whether that is still asked for.
+    /// Records that the checkpoint for the switchover `operation` has completed. Returns false, and
+    /// records nothing, if that switchover is no longer announced.
     pub fn record_checkpoint(&mut self, operation: Revision, now: ClockReading) -> bool {
         let counts = self.announced_switchover.is_some_and(|(announced, _)| announced == operation);
         if counts {
@@ -424,12 +495,14 @@ impl LocalInstanceState {
         counts
     }
 
+    /// Returns the result of the last poll, or `None` if there is none or it is too old to describe
+    /// the present.
     fn recent_poll(&self, now: ClockReading) -> Option<&ServerSnapshot> {
         let (seen, at) = self.last_poll.as_ref()?;
         (now.since(*at) < POLL_RESULT_VALID_FOR).then_some(seen)
     }
 
-    /// What runs.
+    /// Returns the current state of the server, such as down, starting, standby or primary.
     pub fn run_state(&self) -> ServerRunState {
         if self.rebuilding {
             return ServerRunState::Rebuilding;
@@ -441,7 +514,8 @@ impl LocalInstanceState {
             return ServerRunState::Stopping;
         }
         match &self.last_poll {
-            // It answers, and lets the agent open no session: what lies on disk says what it is.
+            // The server is running but refuses the agent's logins, so its role is taken from the
+            // data directory.
             None if self.conditions.is_agent_locked_out() => match self.data {
                 DataDirState::Present(StartupRole::Primary) => ServerRunState::Primary,
                 _ => ServerRunState::Standby,
@@ -452,17 +526,20 @@ impl LocalInstanceState {
         }
     }
 
-    /// It is a primary that lets clients in.
+    /// True if the server is a primary that accepts client connections.
     pub fn is_serving_primary(&self) -> bool {
         self.accepts_clients && self.run_state() == ServerRunState::Primary
     }
 
-    /// S8: for how long it may be named the primary, of what its rights alone would allow.
+    /// Returns how long this instance may be advertised to clients as the primary (the route
+    /// freshness rule, S8). `naming` is what its lease or failsafe mode allows, and applies only
+    /// while the server is a primary that accepts clients.
     pub fn advertisable_as_primary(&self, naming: PrimaryValidity) -> PrimaryValidity {
         if self.is_serving_primary() { naming } else { PrimaryValidity::Never }
     }
 
-    /// How far its flushed WAL reaches.
+    /// Returns the end of the instance's flushed WAL, or `None` if that is not known. A program
+    /// without data always has the default position.
     pub fn position(&self) -> Option<Position> {
         match self.run_state() {
             _ if self.engine == EngineKind::Exec => Some(Position::default()),
@@ -471,18 +548,23 @@ impl LocalInstanceState {
         }
     }
 
-    /// H: how far the WAL of a primary reached, and when that was asked.
+    /// Returns the end of the running primary's WAL, together with the time at which it was
+    /// sampled. The coordinators use these samples to bound the data loss of a failover. Returns
+    /// `None` if the server is not a running primary, or its position is unknown.
     pub fn watermark(&self) -> Option<Watermark> {
         let primary = self.data == DataDirState::Present(StartupRole::Primary) && self.running;
         let seen = self.last_poll.as_ref().filter(|(seen, _)| primary && !seen.in_recovery);
         let sampled = HolderInstant(self.poll_started_at.boottime_us);
-        // Any other unknown history would seem to hold the mark of one.
+        // Do not report a position whose replication history is unknown. A standby with any other
+        // unknown history would wrongly appear to have reached that position.
         let is_known =
             |at: &Position| self.engine == EngineKind::Postgres || at.epoch != Epoch::NONE;
         seen.map(|(seen, _)| seen.position).filter(is_known).map(|at| Watermark { at, sampled })
     }
 
-    /// B: which data a start of the agent presents, on an instance that has led `led`.
+    /// Returns the description of the local data that the agent presents to the coordinators when
+    /// it starts, or `None` if there is no usable database. `led` is the highest epoch in which
+    /// this instance has been the primary.
     pub fn data_identity(&self, led: Epoch) -> Option<DataIdentity> {
         matches!(self.data, DataDirState::Present(_)).then(|| DataIdentity {
             system: self.system_id,
@@ -497,7 +579,8 @@ impl LocalInstanceState {
         })
     }
 
-    /// What it does now, for people: a step, or what goes on beside.
+    /// Describes for operators what the agent is doing: the current step, or else the checkpoint
+    /// for a switchover that runs in the background.
     fn describe_activity(&self, now: ClockReading) -> String {
         match self.announced_switchover {
             Some((operation, since))
@@ -510,7 +593,8 @@ impl LocalInstanceState {
         }
     }
 
-    /// The core's world.
+    /// Combines the local state with the coordinators' information into the snapshot from which the
+    /// agent chooses its next step.
     pub fn snapshot(&self, from_log: &LogView, now: ClockReading) -> InstanceSnapshot {
         let run = self.run_state();
         let has_receiver = self.last_poll.as_ref().is_some_and(|(seen, _)| seen.receiver.is_some());
@@ -575,7 +659,8 @@ impl LocalInstanceState {
         }
     }
 
-    /// What the coordinators are told; the shell adds what it sees of others and of its fencer.
+    /// Builds the agent's report for the coordinators. The caller adds the results of its probes of
+    /// other instances, and the state of the fencer.
     pub fn observation(
         &self,
         from_log: &LogView,
@@ -591,7 +676,8 @@ impl LocalInstanceState {
             silent_ms: it.silent_ms,
         };
         Observation {
-            // That it is dead is news at once; that nothing is left of it is a receipt's to say.
+            // Report a crashed primary as down at once, so that a failover can begin. Only a fence
+            // acknowledgement proves that all its processes have exited.
             run_state: if self.crashed && run == ServerRunState::Primary {
                 ServerRunState::Down
             } else {

@@ -1,54 +1,67 @@
-//! Commits that wait for less than their set (protocol.md D, `SyncSetTampered`): what is said of them,
-//! and what a strict policy shuts out for it.
+//! Detects commits that do not wait for the synchronous standbys as configured, and that a failover
+//! could therefore lose. The causes are a changed `synchronous_standby_names`, or a
+//! `synchronous_commit` that was lowered for the server, a role, a database or a session.
 //!
-//! It must never call names strange that only one look has shown: that may be older than the last change
-//! of the agent's own, and a false alarm about promised rows is worse than one that comes a little later.
+//! The agent reports these causes, which leads to the verdict `SyncSetTampered`. Under the `strict`
+//! policy, it also locks out the clients concerned.
+//!
+//! An unexpected `synchronous_standby_names` is never reported at first sight, because that poll
+//! may predate the agent's own last change. A false alarm about the durability of commits is worse
+//! than a slightly later alarm.
 
 use super::local_state::{LocalInstanceState, LogView};
 pub use super::server_state::SyncCommitOverride;
 use crate::role::observe::ServerRunState;
 use crate::time::{ClockReading, Micros};
 
-/// Strange names are told after this long.
+/// An unexpected value of `synchronous_standby_names` is reported once it has persisted for this
+/// long.
 const SYNC_MISMATCH_REPORTED_AFTER: Micros = Micros::from_ms(250);
-/// Sessions that are named; of the others only how many.
+/// Maximum number of sessions that a report lists individually. Any further sessions are only
+/// counted.
 const MAX_LISTED_SESSIONS: usize = 3;
 
-/// Sessions of clients whose commits wait for less than the names ask for.
+/// The result of a search for client sessions that have lowered `synchronous_commit`, so that their
+/// commits do not wait for the synchronous standbys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoweredSessionScan {
-    /// Those that were seen.
+    /// The sessions that the search found.
     pub sessions: Vec<LoweredSession>,
-    /// Why the server's processes could not be looked into: then only texts of statements were.
+    /// The reason why the agent could not inspect the server's processes, in which case it searched
+    /// only the text of their statements. `None` if the inspection worked.
     pub inspection_error: Option<String>,
 }
 
-/// One of them.
+/// A client session that has lowered `synchronous_commit`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoweredSession {
-    /// Process, as the server numbers it.
+    /// Process id of the session's backend, as the server reports it.
     pub pid: i32,
-    /// Role that it logged in as.
+    /// The database role with which the session logged in.
     pub role: String,
-    /// Its database.
+    /// The database to which the session is connected.
     pub database: String,
-    /// What it has set `synchronous_commit` to.
+    /// The session's value of `synchronous_commit`.
     pub value: String,
-    /// A superuser's: only a signal ends it.
+    /// True if the session belongs to a superuser, so that the agent can terminate it only by
+    /// sending a signal.
     pub needs_signal: bool,
 }
 
-/// What is to be shut out.
+/// The clients that the `strict` policy requires the agent to lock out, because they lower
+/// `synchronous_commit`.
 #[derive(Clone, Debug, Default)]
 pub struct RequiredLockout {
-    /// Roles and databases.
+    /// The roles and databases whose connections must be refused.
     pub refused: Vec<SyncCommitOverride>,
-    /// Sessions.
+    /// The sessions that must be terminated.
     pub sessions_to_terminate: Vec<LoweredSession>,
 }
 
 impl LocalInstanceState {
-    /// The sessions were looked at; whether that they can hardly be seen is new.
+    /// Stores the result of a search for sessions that lower `synchronous_commit`, unless the
+    /// server has stopped. Returns true if this search could not inspect the server's processes
+    /// although the previous one could.
     pub fn record_session_scan(&mut self, lowered: LoweredSessionScan) -> bool {
         if !self.running {
             return false;
@@ -59,7 +72,8 @@ impl LocalInstanceState {
         news
     }
 
-    /// What the policy shuts out, as far as it is known.
+    /// Returns the roles, databases and sessions that must be locked out, according to the latest
+    /// polls. The result is empty unless the policy is `strict`.
     pub fn required_lockout(&self, from_log: &LogView) -> RequiredLockout {
         if !from_log.is_sync_strict {
             return RequiredLockout::default();
@@ -71,20 +85,25 @@ impl LocalInstanceState {
         }
     }
 
-    /// Whether a role must be shut out, or let in again.
+    /// True if the access rules must change to refuse or readmit a role or a database, or if a
+    /// session must be terminated, because of its `synchronous_commit`.
     pub(super) fn needs_lockout_update(&self, from_log: &LogView) -> bool {
         let lockout = self.required_lockout(from_log);
-        // Not looked at since an agent of before let clients in: it may have refused some.
+        // If the current rules are unknown (`None`), they must be written too: a previous agent
+        // process may have refused some roles.
         self.refused_overrides.as_ref() != Some(&lockout.refused)
             || !lockout.sessions_to_terminate.is_empty()
     }
 
-    /// Whether a strict policy wants clients out until the names are the set's again.
+    /// True if the `strict` policy requires the primary to reject all clients until the agent has
+    /// restored `synchronous_standby_names` and the server-wide `synchronous_commit`.
     pub(super) fn requires_full_lockout(&self, from_log: &LogView, now: ClockReading) -> bool {
         from_log.is_sync_strict
             && (self.has_unexpected_sync_names(now) || self.is_commit_lowered_globally())
     }
 
+    /// True if the primary has shown a `synchronous_standby_names` that the agent did not set, for
+    /// long enough to be reported.
     fn has_unexpected_sync_names(&self, now: ClockReading) -> bool {
         let strange = self
             .sync_mismatch_since
@@ -96,13 +115,15 @@ impl LocalInstanceState {
             && !self.has_expected_sync_names()
     }
 
-    /// Whether a file lowers `synchronous_commit`. The next write of the names removes that line.
+    /// True if a configuration file lowers `synchronous_commit` for the whole primary. The agent
+    /// removes that line when it next writes `synchronous_standby_names`.
     pub(super) fn is_commit_lowered_globally(&self) -> bool {
         self.run_state() == ServerRunState::Primary
             && self.last_poll.as_ref().is_some_and(|(seen, _)| seen.is_sync_commit_lowered)
     }
 
-    /// Whether the last looks have found a way round the names, however briefly.
+    /// True if the latest polls found any way for a commit to skip the synchronous standbys, even
+    /// one that has not lasted long enough to be reported.
     pub(super) fn can_commits_skip_standbys(&self) -> bool {
         self.is_commit_lowered_globally()
             || self.sync_mismatch_since.is_some()
@@ -110,7 +131,8 @@ impl LocalInstanceState {
             || self.last_poll.as_ref().is_some_and(|(seen, _)| !seen.overrides.is_empty())
     }
 
-    /// How the wait of commits was lowered.
+    /// Describes for operators each setting and session that lets commits skip the synchronous
+    /// standbys. Returns an empty string if there is nothing to report.
     pub(super) fn describe_sync_tampering(&self, from_log: &LogView, now: ClockReading) -> String {
         let Some((seen, _)) = &self.last_poll else { return String::new() };
         let mut found = Vec::new();

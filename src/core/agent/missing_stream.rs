@@ -1,40 +1,47 @@
-//! When a standby without a stream is stopped, so that its WAL can be compared with its upstream's.
+//! Decides when to stop a standby that is not streaming, so that its WAL can be checked for
+//! divergence from its upstream.
 //!
-//! The stop costs a crash recovery, and the primary's commits may wait for that. So time without a stream
-//! is no evidence: the upstream may be starting, cut off or not promoted. The agent asks the upstream several
-//! times, and stops the standby only if each answer came from a primary.
+//! Stopping the standby costs a crash recovery, during which the primary's commits may have to
+//! wait. Time without a stream is not enough reason, because the upstream may be starting,
+//! unreachable or not yet promoted. So the agent probes the upstream several times, and stops the
+//! standby only if the upstream answered as a primary each time.
 
 use super::local_state::{DISCONNECTED_AFTER, LocalInstanceState, LogView, ServerSnapshot};
 use crate::role::condition::ConditionKind;
 use crate::time::{ClockReading, Micros};
 
-/// So many answers in a row span 3 s, which is many times what a reconnection takes.
+/// Number of consecutive probes that must find the upstream running as a primary before the standby
+/// is stopped. They span 3 s, which is many times longer than a reconnection takes.
 const REQUIRED_PRIMARY_ANSWERS: u8 = 4;
-/// The pause before the first question, and after an answer of a primary.
+/// Delay before the first probe of the upstream, and after each probe that found a primary.
 const UPSTREAM_PROBE_INTERVAL: Micros = Micros::from_ms(1_000);
-/// The pause after any other outcome.
+/// Delay after a probe of the upstream that failed or did not find a primary.
 const UPSTREAM_PROBE_BACKOFF: Micros = Micros::from_ms(5_000);
-/// After this long the agent also asks an upstream that misses the short timeout of the probes.
+/// After this long without a stream, the agent probes the upstream even if the upstream does not
+/// answer the routine reachability checks, whose timeout is short.
 const PROBE_UNREACHABLE_AFTER: Micros = Micros::from_ms(30_000);
 
-/// What the upstream has answered since the standby lost its stream.
+/// The results of probing the upstream since the standby stopped streaming.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct UpstreamProbes {
-    /// Answers of a primary in a row, without any replay between them.
+    /// Number of consecutive probes that found a primary. It is reset whenever the standby replays
+    /// more WAL.
     primary_answer_count: u8,
-    /// The look before the newest outcome, and the pause that follows it.
+    /// The time of the last poll of the local server before the newest probe result, and the delay
+    /// from then until the next probe.
     last: Option<(ClockReading, Micros)>,
 }
 
 impl ServerSnapshot {
-    /// How far a standby has replayed.
+    /// Returns the LSN up to which a standby has replayed its WAL.
     pub(super) fn replayed_lsn(&self) -> u64 {
         self.position.end.0.saturating_sub(self.replay_lag_bytes)
     }
 }
 
 impl LocalInstanceState {
-    /// The upstream was asked. `is_primary`: it opened a session, and is out of recovery.
+    /// Records the result of a probe of the upstream. `is_primary` is true if the upstream accepted
+    /// a session and is not in recovery.
     pub fn record_upstream_probe(&mut self, is_primary: bool) {
         let (primary_answer_count, pause) = match is_primary {
             true => (
@@ -47,7 +54,9 @@ impl LocalInstanceState {
             UpstreamProbes { primary_answer_count, last: Some((self.poll_started_at, pause)) };
     }
 
-    /// PostgreSQL asks for a stream only when it has replayed the WAL that it has.
+    /// Resets the count of successful upstream probes if the standby has replayed more WAL.
+    /// PostgreSQL starts streaming only after it has replayed the WAL that it already has, so a
+    /// missing stream is normal during replay.
     pub(super) fn note_replay(&mut self, seen: &ServerSnapshot) {
         if self
             .last_poll
@@ -58,12 +67,13 @@ impl LocalInstanceState {
         }
     }
 
-    /// Whether the standby has been without a stream for longer than a reconnection takes.
+    /// Returns true if the standby has been without a replication stream for longer than a
+    /// reconnection takes.
     pub(super) fn is_streamless(&self, now: ClockReading) -> bool {
         self.not_streaming_since.is_some_and(|since| now.since(since) >= DISCONNECTED_AFTER)
     }
 
-    /// Whether the upstream is to be asked now.
+    /// Returns true if the standby is not streaming and the next probe of its upstream is due.
     pub(super) fn is_upstream_probe_due(&self, view: &LogView) -> bool {
         let Some(since) = self.not_streaming_since.filter(|_| !self.is_replay_delayed()) else {
             return false;
@@ -74,9 +84,11 @@ impl LocalInstanceState {
                 || self.poll_started_at.since(since) >= PROBE_UNREACHABLE_AFTER)
     }
 
-    /// Whether the standby could have streamed for a while, and has not.
+    /// Returns true if the standby is still not streaming although its upstream has been available
+    /// as a primary for a while.
     pub(super) fn is_stuck_without_stream(&self) -> bool {
-        // A restart would only make a slow `restore_command` begin again.
+        // Leave a standby alone while it reads the WAL archive. A restart would only make a slow
+        // `restore_command` start over.
         let restores = self.conditions.has(ConditionKind::ReadsArchive);
         self.upstream_checks.primary_answer_count >= REQUIRED_PRIMARY_ANSWERS
             && !self.is_replay_delayed()

@@ -1,31 +1,46 @@
-//! The sidecar's logic: what an instance does next, as a pure function of what it was told, what lies
-//! on its disk and what runs. Tested without PostgreSQL, run under the simulator and the real agent
-//! alike.
+//! The decision logic of the agent, the process that runs beside each database instance and carries
+//! out the role that the coordinators assign to it.
 //!
-//! It must never act as a primary on its own authority, only stop (protocol.md C, E, K).
+//! The next action is a pure function of the coordinators' instructions, the state on disk and the
+//! running processes. The same code therefore runs in the real agent, in the simulator, and in
+//! tests without PostgreSQL. An agent may stop a primary on its own, but it never makes its
+//! instance a primary without the coordinators, because a partitioned agent could otherwise create
+//! a second primary (protocol.md, sections C, E and K).
 //!
-//! - [`machine`]: the loop, which turns events into effects. It calls the modules below.
-//! - [`messages`], [`instruct`]: the words between agent and node, and how a node makes an instruction.
-//! - [`notebook`]: what the agent itself keeps on disk, and which directives it takes (B, S4).
-//! - [`local`]: what it knows of its database between looks; [`deeds`]: what its own steps change in that;
-//!   [`lowered`]: commits that wait for less than they should.
-//! - [`world`]: what it knows at one instant.
-//! - [`step`]: the next step. Level-triggered: whatever happened before, the same world gives the
-//!   same step, so that a crash between two steps costs nothing but time.
-//! - `engines`: the next step of a program, and of a database behind a driver (N).
+//! - [`machine`]: the event loop, which turns events into effects by calling the modules below.
+//! - [`messages`], [`instruct`]: the messages between agent and coordinator, and how a coordinator
+//!   builds an instruction.
+//! - [`agent_state`]: the agent state file, and the rejection of outdated instructions (the stale
+//!   command rule, S4).
+//! - [`local_state`]: what the agent knows about its database between polls. [`step_effects`]: how
+//!   the agent's own steps change that knowledge.
+//! - [`lowered_commits`]: commits that do not wait for the synchronous standbys as configured.
+//! - [`snapshot`]: a snapshot of the agent's knowledge at one instant.
+//! - [`step`]: chooses the next step. The choice depends only on the current state, so a crash
+//!   between two steps costs only time.
+//! - `engines`: chooses the next step for an arbitrary program, or for a database that is managed
+//!   through a driver.
 //! - `backoff`: longer timeouts and later kills after repeated failovers.
-//! - `starved`: when a standby without a stream is stopped and compared.
-//! - [`pause`]: how the fencer loses its deadline under a pause, and gets it back (E5).
-//! - [`reports`]: what renewals say of it, and which of that is known to be in the log (C4).
-//! - `flushes`: until when each standby has the commits of this primary (K7, H7).
-//! - [`calm`]: how seldom it speaks while nothing happens.
-//! - [`slots`]: which replication slots it is to have. [`retention`]: how much WAL they may keep.
-//! - [`rest`]: when a primary whose disk stalls lets its lease grow old (C1).
-//! - [`outside`]: which host of an outside primary it follows (O).
-//! - [`room`]: whether a new copy fits on the disk, and what may go for it.
-//! - [`right`]: until when it may serve writes, lease (C1) or certificate (K), and be named (S8).
-//! - [`terms`]: the part of an instruction that this right depends on. [`hold_record`]: how it survives a
-//!   restart (K10).
+//! - `missing_stream`: when a standby that cannot stream is stopped, so that its WAL can be
+//!   compared with its upstream's.
+//! - [`pause`]: how the fencer's deadline is removed during a pause, and restored afterwards (the
+//!   maintenance pause rule, E5).
+//! - [`reports`]: what lease renewals report about the instance, and which reports are known to be
+//!   in the Raft log (the logged lease expiry rule, C4).
+//! - `flushes`: up to which instant each standby has this primary's commits (the witness
+//!   confirmation rule, K7, and the recovery point deadline, H7).
+//! - [`idle_polling`]: how rarely an idle agent probes and reports.
+//! - [`slots`]: which replication slots the instance needs. [`retention`]: how much WAL the slots
+//!   may retain.
+//! - [`disk_stall`]: when a primary whose disk stalls delays its lease renewals (the early holder
+//!   expiry rule, C1).
+//! - [`outside`]: which host of an external primary, not managed by Regent, the instance follows.
+//! - [`clone_space`]: whether a new copy of the data fits on the disk, and what may be deleted to
+//!   free space.
+//! - [`right`]: until when the primary may accept writes, under its lease or in failsafe mode, and
+//!   may be advertised to clients (the route freshness rule, S8).
+//! - [`terms`]: the part of an instruction on which that permission depends. [`hold_record`]: how
+//!   the permission survives an agent restart (the failsafe state persistence rule, K10).
 
 pub mod agent_state;
 mod backoff;

@@ -1,8 +1,13 @@
-//! What an agent makes of the hosts of an outside primary (protocol.md O): which one its copy follows, and
-//! what it tells the leader.
+//! Lets a standby follow an external primary, one that Regent does not manage (protocol.md, section
+//! O). The external cluster is called the *source*, and the local standby is its *copy*.
 //!
-//! It must never aim at a host that would count the stream as a synchronous standby, or that is older than
-//! the copy.
+//! The agent probes all listed hosts of the source, chooses the host to stream from, and reports to
+//! the Raft leader what a takeover would lose.
+//!
+//! Under the external source selection rule (O1), the agent never chooses a host whose
+//! `synchronous_standby_names` matches the copy, because the source's commits would then wait for
+//! it. Nor does it choose a host on an older timeline than the copy's, because that may be a former
+//! primary.
 
 use super::snapshot::ExternalFollowAction;
 use crate::id::{InstanceName, Revision};
@@ -12,77 +17,91 @@ use crate::role::outside::SourceReport;
 use crate::spec::FollowPolicy;
 use crate::time::{ClockReading, Micros};
 
-/// O4: a takeover must begin within this time after the copy's stream has ended, or its loss is unknown.
+/// A takeover from the external primary must begin within this time after replication from it has
+/// ended. Otherwise the data loss counts as unknown (the clean source shutdown rule, O4).
 ///
-/// A refused connection does not prove that the source is down: it may have restarted on another port, or
-/// behind a firewall that rejects connections. Only the shortness of the time argues against that (A6).
+/// A refused connection does not prove that the source is down: it may have restarted on another
+/// port, or behind a firewall that rejects connections. Regent only assumes that this does not
+/// happen within so short a time (the observable external primary assumption, A6).
 const TAKEOVER_WITHIN: Micros = Micros::from_ms(5_000);
 
-/// The answer of one listed host.
+/// The result of probing one listed host of the external cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceHostStatus {
-    /// A server has let the replication login in.
+    /// A server on the host accepted the replication login.
     Answers {
-        /// Its system identifier.
+        /// The server's system identifier.
         system_id: u64,
-        /// The end of its WAL.
+        /// The end of the server's WAL.
         wal_end: Position,
-        /// It is out of recovery.
+        /// True if the server is not in recovery.
         is_writable: bool,
-        /// Its `synchronous_standby_names`.
+        /// The server's `synchronous_standby_names`.
         sync_names: String,
     },
-    /// The host refuses the connection, so no server runs there.
+    /// The host refuses the connection, so no server is listening there.
     Down,
     /// The host does not answer.
     Silent,
-    /// The server is starting or shutting down, so it accepts no client. This is its message.
+    /// The server is starting or shutting down, and accepts no connections. Carries its error
+    /// message.
     NotReady(String),
-    /// Something listens, and has not said what it is. This is why.
+    /// Something is listening on the host, but the agent could not determine its state. Carries the
+    /// reason.
     Unclear(String),
 }
 
-/// One probe of all listed hosts.
+/// The results of one round of probes of all listed hosts of the external cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceProbeRound {
-    /// When it began.
+    /// When the round of probes began.
     pub started_at: ClockReading,
-    /// The takeover that had begun by then.
+    /// The id of the takeover that was in progress when the round began. `None` if there was none.
     pub takeover: Option<Revision>,
-    /// The answer of each address.
+    /// Each listed address, with the result of its probe.
     pub hosts: Vec<(String, SourceHostStatus)>,
-    /// See [`SourceReport::passwords`].
+    /// A short checksum of the passwords that Regent's database roles will get after a takeover.
     pub passwords_checksum: u32,
 }
 
-/// The copy on this host.
+/// The state of the local standby that replicates from the external primary.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalSourceCopy<'a> {
-    /// The instance.
+    /// The name of this instance.
     pub instance_name: &'a InstanceName,
-    /// Its system identifier; `None`: there is no data yet.
+    /// The standby's system identifier. `None` if it has no data yet.
     pub system_id: Option<u64>,
-    /// The WAL that it has received.
+    /// The end of the WAL that the standby has received. `None` if that is not known.
     pub wal_end: Option<Position>,
 }
 
-/// The agent's memory of the source.
+/// What the agent has learned about the external primary (the source) from its probes and from the
+/// local standby's replication.
 #[derive(Clone, Debug, Default)]
 pub struct ExternalSourceTracker {
+    /// The newest round of probes. `None` before the first round.
     last_round: Option<SourceProbeRound>,
+    /// The end of the source's WAL: that of its primary or, while it has none, the newest position
+    /// seen on any of its hosts.
     source_wal_end: Option<Position>,
-    /// The copy has all commits from before this instant.
+    /// The local standby has all of the source's commits from before this instant. `None` if no
+    /// such instant is known.
     caught_up_to: Option<ClockReading>,
-    /// The oldest end of the source's WAL that the copy has not reached, and when it was asked for.
+    /// The oldest probed end of the source's WAL that the local standby has not reached yet, and
+    /// when that probe began.
     next_catch_up_target: Option<(Position, ClockReading)>,
-    /// The last instant until which the source is known to have written nothing that it did not stream to
-    /// the copy. It is `None` before this agent has seen a stream, and after a gap in its observation.
+    /// The last instant up to which the source is known to have written nothing that it did not
+    /// stream to the local standby. `None` before this agent has seen a stream, and after a gap in
+    /// its observation of the source.
     observed_until: Option<ClockReading>,
-    /// The end of the copy's WAL whose last record was read, and whether that is a shutdown checkpoint.
+    /// The end of the local standby's WAL at which the agent last read the final record, and
+    /// whether that record is a shutdown checkpoint.
     pub last_record: Option<(Position, bool)>,
 }
 
-/// O1: whether commits could wait for a stream of this name.
+/// True if the value `sync_names` of `synchronous_standby_names` matches a standby called `stream`,
+/// so that the source's commits could wait for that standby. The external source selection rule
+/// (O1) forbids streaming in that case.
 fn matches_sync_standby_names(sync_names: &str, stream: &str) -> bool {
     let words = sync_names.split(|c: char| c.is_whitespace() || ",()".contains(c));
     words.map(|it| it.trim_matches('"')).any(|it| it == "*" || it.eq_ignore_ascii_case(stream))
@@ -90,6 +109,8 @@ fn matches_sync_standby_names(sync_names: &str, stream: &str) -> bool {
 }
 
 impl SourceProbeRound {
+    /// Returns the address and the error of the first host that is listening but whose role is
+    /// unknown, or `None` if there is no such host.
     fn unclear_host_error(&self) -> Option<String> {
         self.hosts.iter().find_map(|(address, host)| match host {
             SourceHostStatus::Unclear(why) | SourceHostStatus::NotReady(why) => {
@@ -99,14 +120,16 @@ impl SourceProbeRound {
         })
     }
 
-    /// Whether a host may have accepted writes that this probe could not see.
+    /// True if a host did not answer or gave an unclear answer, so that it may have accepted writes
+    /// unnoticed.
     fn is_inconclusive(&self) -> bool {
         let has_failed =
             |host| matches!(host, &SourceHostStatus::Silent | &SourceHostStatus::Unclear(_));
         self.hosts.iter().any(|(_, host)| has_failed(host))
     }
 
-    /// Each writable host with its system, its end and its names.
+    /// Returns the address, system identifier, WAL end and `synchronous_standby_names` of each host
+    /// that accepts writes.
     fn writable_hosts(&self) -> impl Iterator<Item = (&String, u64, Position, &str)> {
         self.hosts.iter().filter_map(|(address, host)| match host {
             SourceHostStatus::Answers { system_id, wal_end, is_writable: true, sync_names } => {
@@ -116,7 +139,10 @@ impl SourceProbeRound {
         })
     }
 
-    /// The source's primary, or why there is none for this copy.
+    /// Returns the address, WAL end and `synchronous_standby_names` of the source's primary: the
+    /// only writable host of the copy's database system on the newest timeline. Returns an
+    /// explanation for operators if there is no such host, or if its timeline is older than the
+    /// copy's.
     fn find_primary(&self, copy: LocalSourceCopy<'_>) -> Result<(&String, Position, &str), String> {
         let own = || {
             self.writable_hosts().filter(|it| copy.system_id.is_none_or(|system| system == it.1))
@@ -157,7 +183,8 @@ impl SourceProbeRound {
 }
 
 impl ExternalSourceTracker {
-    /// Takes a probe.
+    /// Records a round of probes, and updates the end of the source's WAL and the local standby's
+    /// lag.
     pub fn record_probe_round(&mut self, round: SourceProbeRound, copy: LocalSourceCopy<'_>) {
         let ends = round.hosts.iter().filter_map(|(_, host)| match host {
             SourceHostStatus::Answers { system_id, wal_end, .. }
@@ -168,7 +195,8 @@ impl ExternalSourceTracker {
             _ => None,
         });
         let primary = round.find_primary(copy).ok().map(|(_, wal_end, _)| wal_end);
-        // A primary ends each other history.
+        // The primary's position replaces any position seen earlier, which may belong to an
+        // abandoned history.
         self.source_wal_end =
             primary.or(ends.chain(self.source_wal_end).max_by_key(Position::external_sort_key));
         self.record_received_wal(copy.wal_end);
@@ -179,15 +207,19 @@ impl ExternalSourceTracker {
         self.last_round = Some(round);
     }
 
-    /// The copy was streaming from the source at this instant.
+    /// Records that the local standby was streaming from the source at the instant `at`.
     pub fn record_streaming(&mut self, at: ClockReading) {
         self.observed_until = Some(self.observed_until.map_or(at, |until| until.later(at)));
     }
 
-    /// O4: a source that restarts cleanly leaves a shutdown checkpoint at the end of a copy that cannot
-    /// reconnect. So that checkpoint is the end of the source only if the agent has seen the source down ever
-    /// since. Once the takeover has begun, the approver vouches for that, and time no longer counts against
-    /// it.
+    /// Tracks whether the agent has seen the source down continuously since replication ended, as
+    /// the clean source shutdown rule (O4) requires.
+    ///
+    /// A shutdown checkpoint at the end of the standby's WAL does not prove by itself that no
+    /// commit is missing: the source may have restarted and accepted writes while the standby could
+    /// not reconnect. So the observation is broken by an inconclusive probe, or when
+    /// `TAKEOVER_WITHIN` passes. Once a takeover has begun, its approver vouches that the source
+    /// stays down, and each successful probe restarts that timer.
     fn track_source_downtime(&mut self, round: &SourceProbeRound) {
         let Some(until) = self.observed_until else { return };
         if round.is_inconclusive() || round.started_at.since(until) > TAKEOVER_WITHIN {
@@ -197,7 +229,8 @@ impl ExternalSourceTracker {
         }
     }
 
-    /// The copy has received this much.
+    /// Records that the local standby has received WAL up to `own`, which may advance the instant
+    /// up to which it has all of the source's commits.
     pub fn record_received_wal(&mut self, own: Option<Position>) {
         let has = |(at, _): &mut (Position, _)| {
             own.is_some_and(|it| it.external_sort_key() >= at.external_sort_key())
@@ -206,14 +239,17 @@ impl ExternalSourceTracker {
             self.next_catch_up_target.take_if(has).map(|(_, asked)| asked).or(self.caught_up_to);
     }
 
-    /// What the copy must do, and the sentence of the condition `source_fault`.
+    /// Decides whether and from where the local standby should stream. `begun` is the id of the
+    /// takeover in progress, if any. The second result describes the `source_fault` condition if no
+    /// host can be followed.
     pub fn choose_action(
         &self,
         begun: Option<Revision>,
         copy: LocalSourceCopy<'_>,
     ) -> (ExternalFollowAction, Option<String>) {
         let Some(round) = &self.last_round else { return (ExternalFollowAction::Unknown, None) };
-        // A source that still shuts down has not sent its last record.
+        // A source that is still shutting down has not sent its last WAL record yet, so it does not
+        // count as stopped.
         let has_stopped =
             round.writable_hosts().next().is_none() && round.unclear_host_error().is_none();
         if begun.is_some() && round.takeover == begun && has_stopped {
@@ -240,7 +276,9 @@ impl ExternalSourceTracker {
         }
     }
 
-    /// The report for the leader. `replayed` is the end of a copy that has no upstream.
+    /// Builds the report on the external primary for the Raft leader, or returns `None` before the
+    /// first round of probes. `replayed` is the end of the local standby's WAL, once the standby
+    /// has detached and replayed all of it.
     pub fn report(&self, replayed: Option<Position>, now: ClockReading) -> Option<SourceReport> {
         let round = self.last_round.as_ref()?;
         let end = self.last_record.filter(|(of, _)| Some(*of) == replayed);

@@ -1,27 +1,35 @@
-//! Whether the content of a data directory is Regent's to replace (R8).
+//! Decides whether Regent may delete the contents of a data directory. This implements the safe
+//! deletion rule (R8).
 //!
-//! A clone and a cutover both ask here. A wrong path in the agent's file, a volume that is mounted elsewhere
-//! and a changed mode all look like a broken standby, and none of them may cost data.
+//! Both a clone and a cutover (a restore or a major upgrade) run this check first. A wrong path in
+//! the agent's configuration, a volume mounted in the wrong place, and changed permissions all look
+//! like a broken standby. Without the check, Regent would repair such a standby by deleting data
+//! that may not be its own.
 
-/// What is known of a data directory that has files.
+/// The facts about a non-empty data directory that determine whether Regent may replace it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataDirectoryEvidence {
-    /// It has one of the files that Regent writes into each cluster.
+    /// True if the directory contains one of the files that Regent writes into every data directory
+    /// that it manages.
     pub has_regent_file: bool,
-    /// The agent has begun a rewind or a clone there, and the directory has files of PostgreSQL.
+    /// True if the agent has begun a rewind or a clone in this directory, and the directory
+    /// contains PostgreSQL files.
     pub is_half_rebuilt: bool,
-    /// The system identifier, if the control file can be read.
+    /// The system identifier from the control file. `None` if that file cannot be read.
     pub system_id: Option<u64>,
-    /// Why PostgreSQL would refuse its owner or its mode.
+    /// The reason why PostgreSQL would refuse the directory's owner or permissions. `None` if they
+    /// are correct.
     pub permission_error: Option<String>,
-    /// The server that runs there.
+    /// Process id of the server that is running in this directory, if any.
     pub server_pid: Option<i32>,
 }
 
-/// Judges the content. `source` is the system identifier of the data that would replace it, if that is known.
+/// Checks that Regent may replace the contents of a data directory. `source` is the system
+/// identifier of the data that would replace them, if known.
 ///
 /// # Errors
-/// Why the directory must stay as it is, and what an operator can do. The text follows the directory's name.
+/// Returns the reason why the directory must be left alone, and what an operator can do. The text
+/// is meant to follow the directory's name in a sentence.
 pub fn check_replaceable(
     content: &DataDirectoryEvidence,
     source: Option<u64>,

@@ -1,48 +1,59 @@
-//! A pause, as the holder's agent obeys it (protocol.md E5): its fencer gets no deadline, so that the primary
-//! does not end with its lease or with its agent.
+//! The agent's side of the maintenance pause rule (E5). While a service is paused, the primary's
+//! fencer (the process that kills PostgreSQL at a deadline) has no deadline, so the primary
+//! survives the expiry of its lease and the exit of its agent.
 //!
 //! ```text
-//! told of pause p ──> renewals name p ──> one of them is in the log ──> disarm
-//! told that it is over ──> arm ──> armed ──> renewals name none
+//! pause p begins ──> lease renewals report p ──> one is committed ──> remove the deadline
+//! pause p ends   ──> set a deadline ──> the fencer confirms it ──> renewals report no pause
 //! ```
-//! The order is the rule. A lapse proves an end only if the last renewal *in the log* names no pause, so
-//! a fencer without a deadline must never stand behind one that does not: neither one that was on its
-//! way when the fencer was disarmed, nor one that is sent before it is armed again.
+//!
+//! Safety depends on this order. The coordinators accept a lease expiry as proof that the primary
+//! has stopped only if the last *committed* renewal reports no pause. So the fencer must have a
+//! deadline whenever such a renewal could be the last one: whether it was still in flight when the
+//! pause began, or is sent before the deadline is restored. Otherwise a standby could be promoted
+//! while the old primary is still running.
 
 use crate::id::Revision;
 use crate::mutant::{Mutant, leaves_out};
 
-/// What an agent knows of a pause at one instant.
+/// The state of a maintenance pause at one instant, as the primary's agent knows it. Each pause is
+/// identified by a revision number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PauseState {
-    /// The pause it was told of.
+    /// The pause that the coordinators have announced to this agent, or `None` if the fencer should
+    /// keep its deadline.
     pub announced: Option<Revision>,
-    /// The pause that the newest renewal names which is known to be in the log.
+    /// The pause reported by the newest lease renewal that is known to be committed to the Raft
+    /// log.
     pub committed: Option<Revision>,
-    /// The pause for which the fencer was told to give its deadline up, and has not answered yet: it may
-    /// have none any more.
+    /// The pause for which the agent has asked the fencer to drop its deadline, with no answer yet.
+    /// The fencer may already have dropped it.
     pub disarm_requested: Option<Revision>,
-    /// Something runs under the fencer, and it has no deadline.
+    /// True if a server is running under the fencer, and the fencer has no deadline at which to
+    /// kill it.
     pub runs_without_deadline: bool,
-    /// The newest pause the fencer obeyed; 0: none ever.
+    /// The newest pause for which the fencer dropped its deadline, or 0 if it never has.
     pub last_disarmed_for: Revision,
 }
 
 impl PauseState {
-    /// What renewals are to name.
+    /// Returns the pause that lease renewals must report. They keep reporting a pause after it has
+    /// ended, for as long as the fencer may still be without a deadline.
     pub fn pause_to_report(&self) -> Option<Revision> {
         let still = (self.runs_without_deadline && self.last_disarmed_for.0 > 0)
             .then_some(self.last_disarmed_for);
         self.announced.or(self.disarm_requested).or(still)
     }
 
-    /// The pause for which the fencer may lose its deadline, and is not to get a later one.
+    /// Returns the current pause once a committed lease renewal has reported it. From then on the
+    /// fencer may drop its deadline, and must not be given a new one.
     pub fn pause_to_disarm_for(&self) -> Option<Revision> {
         let any = leaves_out(Mutant::PauseCommitted);
         self.announced.filter(|pause| any || self.committed == Some(*pause))
     }
 
-    /// Whether what runs may go on without any lease: the pause was obeyed, and stands.
+    /// Returns true if the fencer has dropped its deadline for the current pause, so that the
+    /// server may keep running without a lease.
     pub fn is_in_effect(&self) -> bool {
         self.runs_without_deadline && self.announced == Some(self.last_disarmed_for)
     }

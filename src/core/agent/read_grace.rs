@@ -1,27 +1,35 @@
-//! Whether a standby takes reads while its stream is interrupted.
+//! Decides whether a standby should still receive read traffic while its replication stream is
+//! interrupted.
 //!
-//! Readers stay on a standby without a stream in two cases. In each role change, no standby streams
-//! for a moment. And while the nodes are gone, a primary that had to end leaves standbys that have
-//! no upstream but hold everything. In any other case the nodes hear the standby, and could have
-//! told it which instance to follow. If it still has no stream after a while, it has fallen behind.
+//! Readers stay on such a standby in two cases. During every failover or switchover, all standbys
+//! briefly stop streaming. And if the primary has to stop while the coordinators are unreachable,
+//! the standbys have no upstream but still have all the data.
+//!
+//! In any other case the coordinators can reach the standby and could have told it which instance
+//! to follow. If the standby still has no stream after a short grace period, it is considered to
+//! have fallen behind.
 
 use crate::time::{ClockReading, Micros};
 
-/// As long as the leader is patient before it says so to routers.
+/// How long a standby keeps receiving reads after its stream stops. The Raft leader waits equally
+/// long before it tells routers about the lost stream.
 const READ_GRACE_PERIOD: Micros = Micros::from_ms(2_000);
 
-/// The memory of one instance.
+/// Remembers when a standby last streamed, so that a short interruption does not take it out of the
+/// read route.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadGrace {
-    /// When it last counted for certain.
+    /// When the standby last counted as streaming, or `None` if the grace period since then has run
+    /// out.
     last_streaming_at: Option<ClockReading>,
 }
 
 impl ReadGrace {
-    /// Whether it counts as one that streams. `heard`: by coordinators that are
-    /// together.
+    /// Records the current state, and returns true if the standby should be treated as streaming.
+    /// `heard` is true if the agent is in contact with coordinators that have a quorum.
     pub fn update(&mut self, streams: bool, heard: bool, now: ClockReading) -> bool {
-        // Cut off, what it was stays.
+        // While the coordinators are unreachable, a standby that counted as streaming continues to
+        // count.
         if streams || (!heard && self.last_streaming_at.is_some()) {
             self.last_streaming_at = Some(now);
         }

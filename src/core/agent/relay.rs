@@ -1,31 +1,38 @@
-//! When a standby uses its relay (protocol.md D20).
+//! Decides when a standby streams from its relay, which is another standby, instead of from the
+//! primary. See the cascading replication rule (D20).
 //!
-//! The directive still names the primary. A standby with a relay counts as one whose upstream is unknown, so
-//! each way back to the primary compares the histories (D16), and a fence detaches it as any other.
+//! The standby's desired role still specifies the primary as its upstream. While the standby uses a
+//! relay, the agent treats its upstream as unknown. Every switch back to the primary therefore runs
+//! the timeline divergence check (D16), and a failover detaches this standby like any other.
 
 use crate::id::InstanceName;
 use crate::time::{ClockReading, Micros};
 
-/// A standby tries a relay that has sent nothing again after this long.
+/// How long a standby avoids a relay that sent it no WAL, before it tries that relay again.
 const RETRY_RELAY_AFTER: Micros = Micros::from_ms(20_000);
 
-/// The relay of one standby.
+/// Tracks which relay (an upstream standby in cascading replication) a standby should use, and
+/// which one it is using.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RelayState {
-    /// The relay from which the standby is to stream now.
+    /// The relay from which the standby should stream now, or `None` if it should stream from the
+    /// primary.
     pub desired: Option<InstanceName>,
-    /// The relay that the running server's settings name.
+    /// The relay that the running server is configured to stream from, if any.
     pub in_use: Option<InstanceName>,
+    /// The relay from which streaming last failed, and when it failed.
     failed: Option<(InstanceName, ClockReading)>,
 }
 
 impl RelayState {
-    /// Whether the standby has no reason to return to the primary.
+    /// Returns true if the standby uses a relay and should still use one, so it has no reason to
+    /// switch back to the primary.
     pub(super) fn stays_on_relay(&self) -> bool {
         self.desired.is_some() && self.in_use.is_some()
     }
 
-    /// Decides whether the standby uses the relay that it is `told`.
+    /// Decides whether the standby should use the relay that the coordinators have assigned to it.
+    /// If the standby has no stream from the relay in use, that relay is avoided for a while.
     pub(super) fn update(
         &mut self,
         assigned: Option<InstanceName>,

@@ -1,5 +1,10 @@
-//! What the renewals of a session say of the role it holds (C4), and which of it is known to be in the
-//! log: the last word of a holder is what others go by when it falls silent.
+//! Tracks the reports that a primary attaches to its lease renewals, and which of them are known to
+//! be committed to the Raft log.
+//!
+//! When a primary becomes unreachable, the coordinators base their decisions on the report in its
+//! last committed renewal. See the logged lease expiry rule (C4). A renewal without an answer may
+//! or may not have been committed, so the agent must keep the promises of every renewal that could
+//! still turn out to be the last.
 
 use std::collections::VecDeque;
 
@@ -8,10 +13,12 @@ use crate::id::RenewalNumber;
 use crate::role::{HolderInstant, HolderReport};
 use crate::time::ClockReading;
 
-/// Reports of renewals without an answer that are remembered; a holder clock remembers as many.
+/// Maximum number of unanswered renewals whose reports are remembered. `HolderClock` remembers the
+/// same number of renewals.
 const MAX_UNANSWERED: usize = 64;
 
-/// The reports of one session.
+/// The reports attached to one session's lease renewals: the next one, those in flight, and the
+/// last committed one.
 #[derive(Debug, Default)]
 pub struct RenewalReports {
     next_report: Option<HolderReport>,
@@ -20,12 +27,14 @@ pub struct RenewalReports {
 }
 
 impl RenewalReports {
-    /// Renewals say this from now on; `sent` is filled in with each.
+    /// Sets the report that future lease renewals will carry. Its `sent` field is filled in as each
+    /// renewal is sent.
     pub fn set_next_report(&mut self, report: Option<HolderReport>) {
         self.next_report = report;
     }
 
-    /// Renewal `number` is about to leave: what it is to say.
+    /// Records that renewal `number` is about to be sent, and returns the report to attach to it,
+    /// if there is one.
     pub fn record_sent(
         &mut self,
         number: RenewalNumber,
@@ -40,7 +49,8 @@ impl RenewalReports {
         Some(report)
     }
 
-    /// Renewal `number` is in the log, and so none before it can come there any more.
+    /// Records that renewal `number` is committed to the Raft log. Earlier renewals can no longer
+    /// be committed, so their reports are dropped.
     pub fn record_committed(&mut self, number: RenewalNumber) {
         let known = self.unanswered.partition_point(|(of, _)| *of <= number);
         for (of, report) in self.unanswered.drain(..known) {
@@ -50,8 +60,9 @@ impl RenewalReports {
         }
     }
 
-    /// The shortest hold limit among the renewals that can still be the last one in the log. `None`: that is
-    /// not known, because none was answered, or unanswered ones were forgotten.
+    /// Returns the shortest failsafe time limit promised by any renewal that could still be the
+    /// last one in the Raft log. Returns `None` if that is unknown, because no renewal has been
+    /// acknowledged, or because unanswered renewals may have been forgotten.
     pub fn shortest_promised_limit(&self) -> Option<FailsafeLimit> {
         let committed =
             self.committed.as_ref().filter(|_| self.unanswered.len() < MAX_UNANSWERED)?;
@@ -59,17 +70,19 @@ impl RenewalReports {
         open.chain([committed]).map(|report| FailsafeLimit::from_ms(report.hold_limit_ms)).min()
     }
 
-    /// What the newest renewal said that is known to be in the log.
+    /// Returns a copy of the report in the newest renewal that is known to be committed to the Raft
+    /// log.
     pub fn last_committed(&self) -> Option<HolderReport> {
         self.committed.clone()
     }
 
-    /// That report, without a copy.
+    /// Borrows the report in the newest renewal that is known to be committed to the Raft log.
     pub(super) fn last_committed_ref(&self) -> Option<&HolderReport> {
         self.committed.as_ref()
     }
 
-    /// Whether each renewal that can still be the last one in the log has the promises of the next one.
+    /// Returns true if every renewal that could still be the last one in the Raft log makes the
+    /// same promises as the next renewal. The agent is then no longer bound by any older promise.
     pub fn are_promises_settled(&self) -> bool {
         let (Some(committed), Some(next)) = (&self.committed, &self.next_report) else {
             return false;

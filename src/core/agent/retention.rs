@@ -1,43 +1,49 @@
-//! How much WAL the slots may keep on the disk that they lie on.
+//! Keeps replication slots from filling the WAL disk.
 //!
-//! `max_slot_wal_keep_size` knows no disk, and ends each slot alike. A full disk stops the service, and a
-//! lost slot only costs its user a new copy. So a primary gives up Regent's unused slots in time:
+//! `max_slot_wal_keep_size` does not know how much disk space is free, and it treats all slots
+//! alike. A full disk stops the service, whereas a lost slot only forces its consumer to copy the
+//! data again. So a primary drops Regent's inactive slots before the disk is full:
 //!
-//! | slot | when it fills the disk |
+//! | Slot | Action when it fills the disk |
 //! |---|---|
-//! | of an absent standby | given up. The standby reads the archive, or is cloned |
-//! | of the other site, of an upgrade | given up while unused. The site is refilled, the upgrade aborts |
-//! | in use | reported. Commits may wait for its standby |
-//! | made by people, or a standby's copy of a logical slot | reported |
+//! | For an absent standby | Dropped. The standby reads the WAL archive, or is cloned. |
+//! | For the other site of an active-active pair | Dropped if inactive. That site reloads the data. |
+//! | For a logical upgrade | Dropped if inactive. The upgrade aborts. |
+//! | Active | Only reported, because commits may be waiting for its standby. |
+//! | Created by a user, or a standby's copy of a logical slot | Only reported. |
 //!
-//! A slot goes only if that frees WAL. The archiver, `wal_keep_size` or another slot may need the same files.
+//! A slot is dropped only if that frees WAL. The archiver, `wal_keep_size` or another slot may need
+//! the same files.
 
 use std::collections::BTreeMap;
 
 use crate::time::{ClockReading, Micros};
 
-/// The usual segment of WAL. A slot that keeps less frees no file.
+/// Default size of a WAL segment. Dropping a slot that retains less than this frees no file.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// The WAL of a busy primary during the checkpoint that removes the old files.
+/// Upper limit on the disk space kept in reserve. It covers the WAL that a busy primary writes
+/// during the checkpoint that removes the old files.
 const MAX_RESERVE_BYTES: u64 = 4 << 30;
-/// Half of the spare room that the plan of a restore or an upgrade demands beside its copy.
+/// Upper limit on the free space below which a restore or an upgrade aborts. It is half of the
+/// spare space that their plans require in addition to the staged copy.
 const COPY_RESERVE_BYTES: u64 = 128 << 20;
-/// A standby whose stream has just broken connects again within this time.
+/// A standby whose replication connection has just broken is expected to reconnect within this
+/// time, so its slot is not dropped yet.
 const RECONNECTS_WITHIN: Micros = Micros::from_ms(5_000);
-/// A slot that was given up is reported for so long, unless its user is back before.
+/// How long a dropped slot is reported to operators, unless its consumer catches up sooner.
 const REPORTED_FOR: Micros = Micros::from_ms(900_000);
 
-/// One file system, in bytes.
+/// Size and free space of one file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Its size.
+    /// Size of the file system, in bytes.
     pub total: u64,
-    /// What the server may still write.
+    /// Number of bytes that the database server can still write.
     pub free: u64,
 }
 
 impl DiskSpace {
-    /// Below this much free room, slots are given up.
+    /// Returns the number of free bytes below which slots are dropped.
     fn reserve_bytes(self) -> u64 {
         (self.total / 4).min(MAX_RESERVE_BYTES)
     }
@@ -46,48 +52,52 @@ impl DiskSpace {
         self.free < 2 * self.reserve_bytes()
     }
 
-    /// Whether a restore or an upgrade must abort, so that its copy and its slots leave the disk.
+    /// Returns true if the disk is so full that a restore or an upgrade must abort, to free the
+    /// space used by its staged copy and its slots.
     pub fn must_abort_staged_copies(self) -> bool {
         self.free < (self.total / 8).min(COPY_RESERVE_BYTES)
     }
 }
 
-/// What a slot keeps WAL for.
+/// The kind of consumer for which a replication slot retains WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotPurpose {
-    /// An instance of the service.
+    /// The slot is for a standby of this service.
     Standby,
-    /// The other site of a pair.
+    /// The slot is for the other site (the other half of an active-active pair).
     Site,
-    /// The copy of a logical upgrade.
+    /// The slot feeds the staged copy of an upgrade that uses logical replication.
     Upgrade,
-    /// Regent has not made the slot, or this server is a standby.
+    /// Regent did not create the slot, or this server is a standby. Such a slot is never dropped to
+    /// free space.
     Other,
 }
 
-/// A slot that keeps WAL.
+/// A replication slot that retains WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetainingSlot {
-    /// Its name.
     pub name: String,
-    /// Its purpose.
+    /// The kind of consumer that the slot serves, which determines whether the slot may be dropped.
     pub purpose: SlotPurpose,
-    /// A stream uses it now.
+    /// True if a replication connection is using the slot.
     pub is_active: bool,
-    /// The distance from its position to the end of the WAL.
+    /// Amount of WAL that the slot retains: the distance in bytes from the slot's LSN to the end of
+    /// the WAL.
     pub retained_bytes: u64,
 }
 
-/// The reasons for which a server keeps WAL.
+/// How much WAL a server retains, for each replication slot and for other reasons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalRetention {
-    /// The slots.
+    /// The replication slots that retain WAL.
     pub slots: Vec<RetainingSlot>,
-    /// The WAL that stays without any slot: for `wal_keep_size`, or for the archiver.
+    /// Bytes of WAL that would be retained even without any slot, for `wal_keep_size` or for the
+    /// archiver.
     pub baseline_bytes: u64,
 }
 
-/// The slots that were given up last.
+/// The replication slots that were most recently dropped to free space, and the message that
+/// reports them.
 #[derive(Clone, Debug)]
 struct DroppedSlots {
     at: ClockReading,
@@ -95,32 +105,36 @@ struct DroppedSlots {
     detail: String,
 }
 
-/// Judges the slots of one server, look after look.
+/// Monitors how much WAL one server's replication slots retain, and chooses the slots to drop when
+/// the disk is nearly full.
 #[derive(Clone, Debug, Default)]
 pub struct RetentionMonitor {
-    /// When the slot of each standby was last seen in use.
+    /// When each standby's slot was last seen active, by slot name.
     last_active_at: BTreeMap<String, ClockReading>,
     warning: Option<String>,
     last_dropped: Option<DroppedSlots>,
 }
 
 impl RetentionMonitor {
-    /// Whether the next look needs the slots. With enough room, the server is asked nothing.
+    /// Returns true if the next check needs the list of slots. While there is enough free space and
+    /// no dropped slot is being reported, the server is not queried.
     pub fn needs_slots(&self, space: DiskSpace) -> bool {
         space.is_low() || self.last_dropped.is_some()
     }
 
-    /// Whether a slot is filling the disk, so that the next look should come soon.
+    /// Returns true if a slot is filling the disk, so the next check should run soon.
     pub fn is_urgent(&self) -> bool {
         self.warning.is_some()
     }
 
-    /// The sentence of the condition `slot_fills_disk`, while it holds.
+    /// Returns the message of the `slot_fills_disk` condition, or `None` if that condition does not
+    /// apply.
     pub fn condition_message(&self) -> Option<String> {
         self.warning.clone().or_else(|| self.last_dropped.as_ref().map(|it| it.detail.clone()))
     }
 
-    /// Returns the slots to give up. `space` is the disk of the WAL.
+    /// Returns the slots that should be dropped now, and updates the warning about a slot that is
+    /// filling the disk. `space` describes the file system of the WAL.
     pub fn check_slots(
         &mut self,
         space: DiskSpace,
@@ -150,7 +164,8 @@ impl RetentionMonitor {
         let most = most.filter(|it| space.is_low() && frees(it, *baseline_bytes, space.free / 4));
         let warning = most.map(|it| format_slot_warning(it, may_drop(it), space));
 
-        // On a disk that is always rather full, a slot may still take half of what was free.
+        // A slot is dropped only if that would free at least as much space as is free now. So even
+        // on a disk that is always nearly full, a slot may use half of the space that was free.
         let stays = slots.iter().filter(|it| !may_drop(it)).map(|it| it.retained_bytes);
         let stays = stays.fold(*baseline_bytes, u64::max);
         let goes = |it: &&RetainingSlot| {
@@ -161,7 +176,8 @@ impl RetentionMonitor {
         going
     }
 
-    /// These slots are dropped. Returns the sentence that says so.
+    /// Records that the slots in `gone` have been dropped. Returns a message for operators, or
+    /// `None` if `gone` is empty.
     pub fn record_dropped(
         &mut self,
         gone: &[RetainingSlot],

@@ -1,8 +1,15 @@
-//! Until when an instance may serve writes: by its lease (C1), or by a certificate
-//! (K), an own commit that standbys have flushed; and for how long it may be named the primary (S8).
+//! Calculates until when a primary may accept writes, and until when its agent may advertise it as
+//! the primary.
 //!
-//! It must never let a certificate be renewed after the knowledge of a fence or a refusal: the notebook's
-//! latch says so, and what was certified before ends in its time.
+//! The permission to accept writes normally comes from the lease. See the early holder expiry rule
+//! (C1). In failsafe mode, when the coordinators are unreachable, it comes from a quorum
+//! confirmation (K1) instead: a commit by the agent itself that the synchronous standbys have
+//! flushed. Advertising follows the route freshness rule (S8).
+//!
+//! Once the agent knows that a failover or switchover has begun, or that a renewal was refused, no
+//! new quorum confirmation counts. Otherwise a primary that is being replaced could keep extending
+//! its own permission. This is the failsafe latch rule (K2), and the latch is stored in the agent
+//! state file. An earlier confirmation still lasts until its normal expiry.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,58 +20,78 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::spec::ReplicationMode;
 use crate::time::{ClockReading, Micros};
 
-/// How long before the end of its right an instance begins to shut its clients out: its fencer ends
-/// everything at that end.
+/// How long before its permission to accept writes expires a primary starts to disconnect its
+/// clients. It has to finish in time, because the fencer kills PostgreSQL at the expiry.
 pub const CLIENT_LOCKOUT_LEAD: Micros = Micros::from_ms(400);
 
-/// A deadline for the fencer.
+/// A deadline that the agent gives to the fencer. The fencer kills PostgreSQL at this time, unless
+/// it receives a later deadline first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencerDeadline {
-    /// Epoch of the lease.
+    /// The epoch of the lease on which this deadline is based.
     pub epoch: Epoch,
-    /// The renewal that was acknowledged, or the agent's number of the certificate; never falls
-    /// inside an epoch.
+    /// Sequence number that orders the deadlines, whether they come from a lease renewal or from a
+    /// quorum confirmation. It never decreases within an epoch.
     pub number: RenewalNumber,
-    /// Absolute, on both clocks of this machine; whichever is reached first counts.
+    /// The deadline as an absolute time on both of this host's clocks. It expires as soon as either
+    /// clock reaches it.
     pub until: ClockReading,
 }
 
-/// The rights of an instance that leads.
+/// The sources of a primary's permission to accept writes: its lease, and confirmations by its
+/// standbys. The one that lasts longest applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WritePermission {
-    /// Until when the confirmed lease lasts, as the holder's clock says.
+    /// When the confirmed lease expires, on the primary's own clock. `None` if the primary holds no
+    /// lease.
     pub lease: Option<ClockReading>,
-    /// The newest certificate: when its first byte was sent, and the set it returned under.
+    /// The newest quorum confirmation (a commit by the agent that the synchronous standbys
+    /// acknowledged): when the agent began to send the commit, and the revision of the set of
+    /// standbys that acknowledged it.
     pub quorum_confirmation: Option<(ClockReading, Revision)>,
-    /// In lease mode: the end of the newest certificate of the witnesses (K7).
+    /// In lease mode, when the newest confirmation by the witness standbys expires. See the witness
+    /// confirmation rule (K7).
     pub witnessed_until: Option<ClockReading>,
 }
 
-/// Whether a primary that is shut to clients may run without a deadline (K): only where a session
-/// that slipped through while it was shut is never answered, because its commits wait for standbys.
-/// In lease mode, or after a set that waits for no standby, such a session would be acknowledged after
-/// the next epoch began (S1): there the fencer's deadline stands.
+/// Returns true if a primary that has locked out its clients may keep running without a fencer
+/// deadline. See the failsafe client lockout rule (K3).
+///
+/// This is safe only if commits wait for synchronous standbys, because a session that slipped past
+/// the lockout then gets no commit acknowledged after a failover. In lease mode, or after a period
+/// in which commits waited for no standby, such a session could commit after a new primary has
+/// started, which violates the single writer rule (S1). In those cases the fencer keeps its
+/// deadline.
 pub fn may_run_locked_out(terms: &PrimaryTerms, may_hold: bool) -> bool {
     terms.holds && terms.mode == ReplicationMode::Quorum && may_hold
         || leaves_out(Mutant::ShutKeepsDeadline)
 }
 
-/// For how long an agent may name its instance the primary, judged anew at each question (S8):
-/// what was true when its loop last turned may be over while that waits for a disk.
+/// For how long an agent may advertise its instance as the primary. See the route freshness rule
+/// (S8).
+///
+/// The value is compared with the clock on every request, because the permission can expire while
+/// the agent's main loop is blocked on a slow disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PrimaryValidity {
-    /// It serves nothing.
+    /// The instance must not accept writes or be advertised as the primary.
     #[default]
     Never,
-    /// Until its right ends.
+    /// The instance may be advertised as the primary until this time, when its permission to accept
+    /// writes expires.
     Until(ClockReading),
-    /// A pause of its service lets it serve without a right.
+    /// The service is paused for maintenance, so the primary may accept writes without a lease or a
+    /// quorum confirmation.
     Paused,
 }
 
 impl PrimaryValidity {
-    /// What one that leads may do at `now`, whose right lasts until `until`; `is_free`: its fencer goes by
-    /// a pause (E5). Too late to shut clients out in time is too late to serve.
+    /// Decides for how long a primary may be advertised, given that its permission to accept writes
+    /// ends at `until`.
+    ///
+    /// A permission that leaves too little time to disconnect the clients counts as expired.
+    /// `is_free` is true if the fencer has no deadline and the primary may serve under the
+    /// maintenance pause rule (E5).
     pub fn decide(until: Option<ClockReading>, is_free: bool, now: ClockReading) -> Self {
         match until {
             Some(until) if now.plus(CLIENT_LOCKOUT_LEAD).is_before(until) => Self::Until(until),
@@ -73,12 +100,13 @@ impl PrimaryValidity {
         }
     }
 
-    /// Whether writes may be served as of the turn that decided this.
+    /// Returns true if the primary was allowed to accept writes when this value was calculated. It
+    /// does not check the current time.
     pub fn may_serve(self) -> bool {
         self != Self::Never
     }
 
-    /// Whether it may be named now.
+    /// Returns true if the instance may still be advertised as the primary at `now`.
     pub fn is_valid_at(self, now: ClockReading) -> bool {
         match self {
             Self::Never => false,
@@ -89,8 +117,12 @@ impl PrimaryValidity {
 }
 
 impl WritePermission {
-    /// A synchronous commit, begun at `sent`, returned under the set. Older ones change nothing, and
-    /// none does once the agent knows of a fence or a refusal (K).
+    /// Records a quorum confirmation: a commit that the agent began at `sent` was acknowledged by
+    /// the set of synchronous standbys with revision `set`.
+    ///
+    /// A confirmation older than the current one is ignored. So is every confirmation while
+    /// `latched` is true, which means that the agent knows that it is being fenced or that a
+    /// renewal was refused. See the failsafe latch rule (K2).
     pub fn record_quorum_confirmation(&mut self, sent: ClockReading, set: Revision, latched: bool) {
         if latched {
             return;
@@ -103,8 +135,12 @@ impl WritePermission {
         }
     }
 
-    /// Until when writes may be served; `None`: not at all. `unprotected`: commits may wait for
-    /// no standby, so that a certificate proves nothing.
+    /// Returns the time until which the primary may accept writes, or `None` if it may not accept
+    /// any now.
+    ///
+    /// A quorum confirmation counts only if it came from the current set of synchronous standbys,
+    /// `set`. It does not count if `unprotected` is true: commits may then wait for no standby, so
+    /// a successful commit proves nothing.
     pub fn valid_until(
         &self,
         terms: &PrimaryTerms,

@@ -1,69 +1,73 @@
-//! What the shell finds in a data directory, and at a running server.
+//! The results of inspecting a data directory and of querying a running database server. The
+//! agent's I/O layer fills in these types, and the agent's decision logic reads them.
 
 use crate::role::observe::WalSenderStatus;
 use crate::role::{Lsn, Position};
 
-/// What lies in a data directory.
+/// The result of inspecting a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDirContents {
-    /// Nothing.
+    /// The directory contains no database.
     Empty,
-    /// A database that can be started.
+    /// The directory contains a database that can be started.
     Cluster {
-        /// Its identity.
+        /// The database system identifier.
         system_id: u64,
-        /// Which copy of it this is.
+        /// Identifies this copy of the data. Each clone or rewind begins a new generation.
         generation: u64,
-        /// It would come up in recovery.
+        /// True if the server would start in recovery, as a standby.
         is_standby: bool,
     },
-    /// What cannot be started, and why.
+    /// The directory contains data that cannot be started. The string gives the reason.
     Broken(String),
 }
 
-/// What a look at a running server shows.
+/// The replication state of a running database server, as returned by one poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerSnapshot {
-    /// It is a standby.
+    /// True if the server is in recovery, that is, a standby.
     pub in_recovery: bool,
-    /// Flushed end, with the epoch that the WAL carries as far as it is replayed.
+    /// The end of the flushed WAL, together with the newest Regent epoch found in the WAL that has
+    /// been replayed.
     pub position: Position,
-    /// Received and not replayed.
+    /// Bytes of WAL that the standby has received but not yet replayed.
     pub replay_lag_bytes: u64,
-    /// A standby's stream.
+    /// The state of the standby's walreceiver, or `None` if no walreceiver is running.
     pub receiver: Option<WalReceiverSnapshot>,
-    /// Streams to others.
+    /// The walsenders that stream from this server to other instances.
     pub senders: Vec<WalSenderStatus>,
-    /// The names that commits wait for, as a new session has them.
+    /// The value of `synchronous_standby_names`, as a new session sees it.
     pub sync_names: String,
-    /// A file of the server has lowered `synchronous_commit` for all sessions.
+    /// True if a configuration file has lowered `synchronous_commit` for all sessions.
     pub is_sync_commit_lowered: bool,
-    /// What lowers `synchronous_commit` for a role or a database.
+    /// The per-role and per-database settings that lower `synchronous_commit`.
     pub overrides: Vec<SyncCommitOverride>,
-    /// Room on the disk of the data directory.
+    /// Free space on the file system of the data directory, in bytes.
     pub disk_free_bytes: u64,
 }
 
-/// A walreceiver.
+/// The state of a standby's walreceiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalReceiverSnapshot {
-    /// Where it streams from, as `host:port`.
+    /// The upstream server's address, as `host:port`.
     pub address: String,
-    /// It says that it streams.
+    /// True if the walreceiver reports that it is streaming.
     pub is_streaming: bool,
-    /// Since the last message of the sender.
+    /// Milliseconds since the last message from the upstream's walsender.
     pub silent_ms: u64,
-    /// Where the sender's WAL ended at that message; 0: it has not said.
+    /// The end of the upstream's WAL according to its last message, or 0 if the upstream has not
+    /// reported it.
     pub upstream_end_lsn: Lsn,
 }
 
-/// A role or a database for which `synchronous_commit` is lower than `on` (S2 needs `on`).
+/// A setting for a role or a database that lowers `synchronous_commit` below `on`. The commit
+/// durability guarantee (S2) requires `on`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncCommitOverride {
-    /// The role, empty for all.
+    /// The role to which the setting applies, or an empty string for all roles.
     pub role: String,
-    /// The database, empty for all.
+    /// The database to which the setting applies, or an empty string for all databases.
     pub database: String,
-    /// The value that it sets.
+    /// The value to which `synchronous_commit` is set.
     pub value: String,
 }

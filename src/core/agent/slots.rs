@@ -1,58 +1,60 @@
-//! Which replication slots an instance is to have, and which of those that it has must go.
+//! Works out which physical replication slots an instance must create or drop.
 //!
-//! | slot | on a primary | on a standby |
+//! | Slot | On a primary | On a standby |
 //! |---|---|---|
-//! | of a declared instance | kept, also while that is away: it holds WAL for it | kept, and holds none |
-//! | the same, invalidated | made anew: it holds nothing, and some versions refuse it for ever | the same |
-//! | of an instance that was taken out | dropped, when nothing uses it | the same |
-//! | made by people | never touched here | never touched here |
+//! | For a declared instance | Kept, and retains WAL even while that instance is down. | Kept, but retains no WAL. |
+//! | For a declared instance, but invalidated | Recreated, because it retains nothing and some PostgreSQL versions never accept it again. | The same. |
+//! | For a removed instance | Dropped once it is inactive. | The same. |
+//! | Any other slot that a user created | Left alone. | Left alone. |
 //!
-//! [`super::retention`] says how much WAL they may hold.
+//! [`super::retention`] limits how much WAL the slots may retain.
 //!
-//! A standby has slots for the others so that these can stream from it at once when it is promoted. Such
-//! a slot has never been used and so keeps no WAL. One that was, because this instance was the primary or
-//! another instance fetched WAL from it, would keep WAL for ever, for its user has gone: it is made anew.
+//! A standby has slots for the other instances so that they can stream from it as soon as it is
+//! promoted. Such a slot has never been used, so it retains no WAL. A slot may have been used if
+//! this instance was once the primary, or if another instance fetched WAL from it. That slot would
+//! retain WAL forever, because its consumer has left, so it is recreated.
 //!
-//! Regent's own are told by a record of what it made, not by their names alone: a cluster that was adopted
-//! may have slots of people with such names.
+//! Regent recognizes its own slots from a record of those it created, not by name alone, because an
+//! adopted cluster may have user-created slots with similar names.
 
 use std::collections::BTreeSet;
 
-/// One slot, as the server shows it.
+/// The state of one replication slot, as the server reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotStatus {
-    /// Its name.
     pub name: String,
-    /// It keeps WAL for a stream, and not changes for a logical subscriber.
+    /// True for a physical slot, false for a logical slot.
     pub is_physical: bool,
-    /// A stream uses it now.
+    /// True if a replication connection is using the slot.
     pub is_active: bool,
-    /// It was invalidated: the WAL it stands for is gone, or it was idle for too long.
+    /// True if the slot has been invalidated, because the WAL it needs was removed or because it
+    /// was idle for too long.
     pub is_invalidated: bool,
-    /// It keeps WAL.
+    /// True if the slot retains WAL.
     pub retains_wal: bool,
 }
 
-/// What is to be done, in this order.
+/// The changes that bring an instance's replication slots into the desired state. Slots must be
+/// dropped before any are created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotChanges {
-    /// These go.
+    /// Names of the slots to drop.
     pub to_drop: Vec<String>,
-    /// These are made, some of them anew.
+    /// Names of the slots to create. A name that is also in the list of slots to drop is recreated.
     pub to_create: Vec<String>,
-    /// These are needed, and what has the name is no slot for a standby.
+    /// Names of required slots that cannot be created, because a logical slot already has the name.
     pub name_conflicts: Vec<String>,
 }
 
 impl SlotChanges {
-    /// Whether all is as it is to be.
+    /// Returns true if the slots are already in the desired state.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// Compares the slots of an instance with those that it is to have: one of each name in `wanted`. `made`:
-/// those that Regent made here.
+/// Compares an instance's existing `slots` with the desired slot names, and returns the changes to
+/// make. `made` contains the names of the slots that Regent has created on this instance.
 pub fn plan_slot_changes(
     desired: &BTreeSet<String>,
     made: &BTreeSet<String>,
@@ -65,7 +67,7 @@ pub fn plan_slot_changes(
             None => changes.to_create.push(name.clone()),
             Some(slot) if !slot.is_physical => changes.name_conflicts.push(name.clone()),
             Some(slot) if slot.is_active => {}
-            // A lost one is of no use, whatever made it.
+            // An invalidated slot is useless, so it is recreated even if Regent did not create it.
             Some(slot)
                 if slot.is_invalidated
                     || (in_recovery && slot.retains_wal && made.contains(name)) =>

@@ -1,4 +1,14 @@
-//! The next step of an instance (protocol.md D, E): one function, one `match` per order.
+//! Chooses the next step that an agent takes to bring its PostgreSQL instance into the role that
+//! the coordinators have assigned.
+//!
+//! The choice is a pure function of the agent state file and a snapshot of the instance. It does
+//! not depend on which steps ran before, so a crash between two steps costs only time. Each desired
+//! role (`DesiredRole`) has its own function, in which the order of the checks enforces the safety
+//! rules for failovers and restarts (sections D and E of `protocol.md`).
+//!
+//! A *fence* is the phase of a failover or switchover in which the old primary is made unable to
+//! acknowledge commits. Each instance confirms its part with a fence acknowledgement: a durable
+//! statement that it has stopped, or has detached from the old primary.
 
 use super::agent_state::{AgentState, FencePromise};
 use super::snapshot::{
@@ -10,94 +20,114 @@ use crate::role::lineage::HistoryName;
 use crate::role::observe::ServerRunState;
 use crate::role::{DesiredRole, FenceAckKind, Position, SyncSet};
 
-/// What to do next. Each is idempotent, and ends with a look at the world.
+/// An action that the agent takes on its instance. Every step is idempotent, and the agent examines
+/// the instance again before it chooses the next one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentStep {
-    /// Nothing: wait for news.
+    /// Do nothing until something changes.
     Rest,
-    /// Nothing, because of this.
+    /// Do nothing, because the instance cannot make progress. The string gives operators the
+    /// reason.
     Stuck(&'static str),
-    /// End every process of the data directory, at once.
+    /// Immediately kill every process that uses the data directory.
     Kill,
-    /// Checkpoint, then stop in order.
+    /// Run a checkpoint, then shut the server down cleanly.
     ShutDown,
-    /// End a primary that is shut to clients for long, so that its address refuses connections: a client with
-    /// a list of hosts goes on to the next one only then.
+    /// Stop a primary that has been rejecting clients for a long time, so that its port refuses
+    /// connections. Only then does a client with a multi-host connection string try the next host.
+    /// See the isolated primary shutdown rule (K4).
     Withdraw,
-    /// Make the disk come up as a standby without an upstream, however it is started (E3); fsynced.
+    /// Durably configure the data directory to start as a standby without an upstream, no matter
+    /// who starts it. See the manual start lockout rule (E3).
     CloseOnDisk,
-    /// Find out where the WAL of a database that is down ends.
+    /// Find the end of the WAL of a stopped server.
     FindEnd,
-    /// Write the promise down, then send it.
+    /// Write the promise to stay stopped or detached to the agent state file, then send it to the
+    /// coordinators as a fence acknowledgement.
     Pledge(FencePromise),
-    /// Send what is pledged: the log does not have it.
+    /// Send the stored fence acknowledgement again, because the Raft log does not have it yet.
     SendReceipt,
-    /// Erase the upstream on disk and end the walreceiver.
+    /// Remove the upstream from the standby's configuration on disk, and stop the walreceiver.
     Detach,
-    /// Replay to the end of the WAL.
+    /// Wait until the standby has replayed all of its WAL.
     Replay,
-    /// Start as a standby of this instance, or without an upstream.
+    /// Start the server as a standby of the given instance, or without an upstream if `None`.
     StartStandby(Option<InstanceName>),
-    /// Stop a standby of this instance, when no other one is being restarted: it needs a new start, or a new
-    /// copy.
+    /// Stop a standby of the given instance so that it can be restarted or cloned again. The step
+    /// waits until no other standby is being restarted.
     Restart(InstanceName),
-    /// Stop a primary that starts again at once, with its new settings.
+    /// Stop the primary cleanly, so that it can be started again with new settings.
     RestartPrimary,
-    /// Stream from another instance, without a restart, if that has all WAL of this one (D16).
+    /// Switch the running standby to the given upstream without a restart, provided that the
+    /// upstream has all of the standby's WAL. See the timeline divergence rule (D16).
     Follow(InstanceName),
-    /// Stream from this standby, under a name that acknowledges nothing (D20).
+    /// Stream from the given standby, under an `application_name` that cannot acknowledge commits.
+    /// See the cascading replication rule (D20).
     Relay(InstanceName),
-    /// Find out whether the upstream is a primary that could serve a stream.
+    /// Check whether the given upstream is running as a primary, and so could send WAL.
     AskUpstream(InstanceName),
-    /// Find out whether the WAL left the upstream's history.
+    /// Check whether this instance's WAL has diverged from the timeline history of the given
+    /// upstream.
     Compare(InstanceName),
-    /// Keep aside what the upstream does not have, then rewind.
+    /// Set aside the data that the given upstream does not have, then rewind to that upstream's
+    /// history.
     Rewind(InstanceName),
-    /// Clone anew.
+    /// Replace the data directory with a new clone of the given instance.
     Clone(InstanceName),
-    /// Write down that this instance leads `epoch` from here on.
+    /// Record in the agent state file that this instance is the primary of the given epoch from now
+    /// on.
     NoteLead(Epoch),
-    /// Have a slot for each other instance, so that WAL waits for them.
+    /// Create a replication slot for each other instance, so that WAL is retained for them.
     EnsureSlots,
-    /// Put the names of a set on disk and load them.
+    /// Write the given set of synchronous standbys to `synchronous_standby_names`, and reload the
+    /// configuration.
     SetNames(SyncSet),
-    /// Make each commit wait, until names are set again (H7).
+    /// Make every commit wait until `synchronous_standby_names` is set again, so that the hard RPO
+    /// is not exceeded. See the recovery point deadline rule (H7).
     Block,
-    /// Start as a primary, closed to clients (E4).
+    /// Start the server as a primary that rejects client connections. See the in-place restart rule
+    /// (E4).
     StartPrimary,
-    /// End recovery, and begin this timeline or a later one.
+    /// Promote the standby, onto the given timeline or a later one.
     Promote(u32),
-    /// The first transaction of the epoch.
+    /// Commit the first transaction of the given epoch, which records the epoch in the WAL.
     WriteEpoch(Epoch),
-    /// See that the names are in force, by a transaction begun after that.
+    /// Verify that the set of synchronous standbys with this revision is in effect, by committing a
+    /// transaction that begins after the set was configured.
     ConfirmSet(Revision),
-    /// Say that the set is covered.
+    /// Report to the coordinators that the set of synchronous standbys with this revision has all
+    /// earlier commits.
     ReportCovered(Revision),
-    /// Name the history that the promotion has begun (N6).
+    /// Report to the coordinators the ID of the replication history that began with this promotion.
+    /// See the new replication history rule (N6).
     ReportHistory(Epoch, HistoryName),
-    /// Say that the promotion is verified.
+    /// Report to the coordinators that the promotion for this epoch is complete and verified.
     ReportPromoted(Epoch),
-    /// Set the gates of the partitions as the log has them.
+    /// In an active-active pair, allow or block writes to each partition as the Raft log specifies.
     SetGates(Epoch),
-    /// Let clients in.
+    /// Accept client connections.
     Open,
-    /// Standby that must not be read: let clients log in all the same, since a client with a list of hosts
-    /// goes on to the next one only after a login.
+    /// Let clients log in to a standby that must not serve reads yet, but refuse their queries. A
+    /// client with a multi-host connection string tries the next host only after a successful
+    /// login.
     Greet,
-    /// Shut clients out, end their sessions.
+    /// Reject new client connections, and terminate the existing client sessions.
     Close,
-    /// Refuse the roles and databases whose commits would wait for less than the set, and end the
-    /// sessions whose commits do.
+    /// Reject the roles and databases whose settings lower `synchronous_commit`, and terminate the
+    /// sessions that have lowered it.
     ShutOut,
-    /// Standby: the same before a promotion; where readers do not go in time, end everything, and it
-    /// comes up closed.
+    /// Before a promotion, reject new client connections on a standby and terminate its read
+    /// sessions. If they do not end in time, kill the server, which then restarts without clients.
     ShutReaders,
 }
 
-/// What comes next in this world.
+/// Returns the next step for a PostgreSQL instance, given the agent's durable state and a snapshot
+/// of the instance.
 pub fn next_step(agent_state: &AgentState, instance: &InstanceSnapshot) -> AgentStep {
     if !instance.is_start_accepted && !instance.is_running() {
-        // B: nothing of an instance starts before its counter was judged in this boot.
+        // Start no server until the coordinators have validated this start of the agent, as the
+        // start validation rule (B4) requires. Otherwise a standby on a rolled-back disk could
+        // acknowledge commits for a primary that has been fenced.
         return AgentStep::Rest;
     }
     if matches!(instance.run, ServerRunState::Rebuilding) {
@@ -111,7 +141,8 @@ pub fn next_step(agent_state: &AgentState, instance: &InstanceSnapshot) -> Agent
         DesiredRole::Wait if instance.external_action != ExternalFollowAction::None => {
             step_for_external_standby(instance)
         }
-        // The first grant compares all copies: one that is down says how far it reaches, too.
+        // The coordinators choose the first primary by comparing all instances, so even a stopped
+        // instance must find and report the end of its WAL.
         DesiredRole::Wait => match (&instance.data, instance.run) {
             (DataDirState::Present(_), ServerRunState::Down) if instance.position.is_none() => {
                 AgentStep::FindEnd
@@ -136,7 +167,11 @@ pub fn next_step(agent_state: &AgentState, instance: &InstanceSnapshot) -> Agent
     }
 }
 
-/// R2. A primary stays one on disk, so that it starts again as after a restart if the cutover is given up.
+/// Returns the step required by a halt, such as for a restore or an upgrade, or `None` if the
+/// desired role decides the step. See the halt precedence rule (R2).
+///
+/// A halted primary remains a primary on disk, so that it can simply be restarted if the restore or
+/// upgrade is aborted.
 pub(super) fn step_for_halt(instance: &InstanceSnapshot) -> Option<AgentStep> {
     Some(match (instance.halt, instance.run) {
         (HaltLevel::No, _) => return None,
@@ -155,7 +190,8 @@ pub(super) fn step_for_halt(instance: &InstanceSnapshot) -> Option<AgentStep> {
     })
 }
 
-/// D, candidate; E4.
+/// Returns the next step for an instance that should be the primary of `epoch`: promote a standby,
+/// restart a stopped primary under the in-place restart rule (E4), or maintain a running primary.
 fn step_to_become_primary(
     agent_state: &AgentState,
     instance: &InstanceSnapshot,
@@ -177,19 +213,23 @@ fn step_to_become_primary(
         },
         (_, ServerRunState::Primary) => step_for_running_primary(instance, epoch, set),
         (_, ServerRunState::Standby) if !instance.is_responsive => AgentStep::Rest,
-        // The grant may come during a fetch.
+        // The instance can be made primary while it is still fetching WAL from another standby, so
+        // detach it first.
         (DataDirState::Present(StartupRole::Standby(Some(_))), ServerRunState::Standby) => {
             AgentStep::Detach
         }
-        // A session that reads would write once recovery is over, before the epoch does. Neither this
-        // nor the names need the lease: they go on while its confirmation is on its way.
+        // Disconnect readers before the promotion. Otherwise a read session could start writing as
+        // soon as recovery ends, before the new epoch is in the WAL. Neither this step nor setting
+        // the synchronous standbys needs the lease, so both can run while its confirmation is
+        // pending.
         (_, ServerRunState::Standby) if !instance.has_locked_out_clients => AgentStep::ShutReaders,
         (_, ServerRunState::Standby)
             if needs_sync_names(instance, set) && !leaves_out(Mutant::NamesBeforePromotion) =>
         {
             AgentStep::SetNames(set.clone())
         }
-        // C8: nothing before the renewal of this very grant was acknowledged.
+        // The steps below must wait until the coordinators have acknowledged a lease renewal for
+        // the grant that made this instance the primary. See the grant confirmation rule (C8).
         _ if !instance.holds_lease => {
             AgentStep::Stuck("the coordinators have not confirmed the lease yet")
         }
@@ -213,12 +253,13 @@ fn step_to_become_primary(
     }
 }
 
-/// The names of the set are not in place yet: before anything is acknowledged under them they are.
+/// Returns true if `synchronous_standby_names` is not yet configured for `set`. It must be
+/// configured before the primary acknowledges any commit under that set.
 fn needs_sync_names(instance: &InstanceSnapshot, set: &SyncSet) -> bool {
     instance.configured_sync_set != Some(set.revision)
 }
 
-/// A primary under its epoch.
+/// Returns the next step for an instance that is already running as the primary of `epoch`.
 fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &SyncSet) -> AgentStep {
     if instance.accepts_clients && (!instance.may_serve || instance.is_sync_config_tampered) {
         return AgentStep::Close;
@@ -226,14 +267,17 @@ fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &Syn
     if !instance.may_serve && instance.has_long_lockout {
         return AgentStep::Withdraw;
     }
-    // Opening needs no session of the agent's, which the server may refuse. Without this epoch in the
-    // WAL, new clients could be acknowledged under the names of an earlier set.
+    // Rewriting the access rules needs no SQL session, so it comes before the check that the server
+    // answers: the server may be refusing the agent's sessions. The epoch must already be in the
+    // WAL, or commits of new clients could be acknowledged by an earlier set of synchronous
+    // standbys.
     if instance.accepts_clients && instance.needs_access_rewrite && instance.written_epoch >= epoch
     {
         return AgentStep::Open;
     }
     if !instance.is_responsive {
-        // The restart may be the cure.
+        // The server does not answer, but a requested restart still goes ahead, because it may fix
+        // the problem.
         return if instance.is_restart_requested && instance.holds_lease {
             AgentStep::RestartPrimary
         } else {
@@ -246,19 +290,22 @@ fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &Syn
     if is_exposed && !instance.are_commits_blocked && must_block {
         return AgentStep::Block;
     }
-    // A standby that finds no slot does not stream, and then nothing is acknowledged.
+    // Create the slots first. A standby cannot stream without its slot, and then no commit would be
+    // acknowledged.
     if !instance.has_slots {
         return AgentStep::EnsureSlots;
     }
     if let Some(step) = step_to_confirm_sync_set(instance, epoch, set, is_exposed) {
         return step;
     }
-    // P3: the disk may say that this site owns what the other one owns by now.
+    // Set the partitions' write gates before admitting clients, as the write gate initialization
+    // rule (P3) requires. The gates on disk may still allow writes to a partition that the other
+    // site of the active-active pair now owns.
     if !instance.accepts_clients && instance.write_gates_epoch.is_some_and(|gated| gated < epoch) {
         return AgentStep::SetGates(epoch);
     }
-    // The epoch is written and a commit has returned under the set: clients need not wait for the log
-    // to hear of it.
+    // The epoch is in the WAL and the synchronous standbys have acknowledged a commit, so clients
+    // can be admitted before the promotion is reported to the coordinators.
     if !instance.accepts_clients && instance.may_serve && !instance.is_sync_config_tampered {
         return if instance.rpo_lag == RpoLag::Within || instance.are_commits_blocked {
             AgentStep::Open
@@ -283,7 +330,11 @@ fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &Syn
     }
 }
 
-/// The next step until the epoch is written, and a commit has returned under the set. New names end a block.
+/// Returns the next step toward writing the epoch to the WAL and having a commit acknowledged by
+/// the synchronous standbys in `set`, or `None` if no such step is due.
+///
+/// Setting `synchronous_standby_names` would release commits that are blocked for the hard RPO, so
+/// it is postponed until the replication lag has recovered.
 fn step_to_confirm_sync_set(
     instance: &InstanceSnapshot,
     epoch: Epoch,
@@ -297,7 +348,8 @@ fn step_to_confirm_sync_set(
         (instance.written_epoch < epoch)
             .then_some(AgentStep::Stuck("commits are waiting for a standby in another region"))
     } else if needs_sync_names(instance, set) && is_exposed && instance.halt == HaltLevel::Unknown {
-        // An earlier start of the agent may have left a block, and no node has named the policy yet.
+        // An earlier agent process may have blocked commits for the hard RPO. Leave the setting
+        // alone until a coordinator has sent the policy.
         Some(AgentStep::Rest)
     } else if needs_sync_names(instance, set) {
         Some(AgentStep::SetNames(set.clone()))
@@ -309,6 +361,7 @@ fn step_to_confirm_sync_set(
     }
 }
 
+/// Returns the next step for an instance that should be a standby of `upstream`.
 fn step_for_standby(
     instance: &InstanceSnapshot,
     epoch: Epoch,
@@ -319,7 +372,8 @@ fn step_for_standby(
     }
     match (&instance.data, instance.run) {
         (_, ServerRunState::Primary) => AgentStep::Kill,
-        // A standby that starts without an upstream may wait for WAL that only an upstream has.
+        // A standby that is starting without an upstream may wait forever for WAL that only an
+        // upstream has. Kill it, so that it starts again with its upstream.
         (DataDirState::Present(StartupRole::Standby(None)), ServerRunState::Starting) => {
             AgentStep::Kill
         }
@@ -352,7 +406,8 @@ fn step_for_standby(
             if instance.diverged == Some(true) {
                 return AgentStep::Kill;
             }
-            // The restart may be the cure of each step below that fails.
+            // A requested restart comes first, because it may fix whatever makes the steps below
+            // fail.
             if instance.is_restart_requested && !instance.is_likely_next_primary {
                 return AgentStep::Restart(upstream.clone());
             }
@@ -366,7 +421,9 @@ fn step_for_standby(
                 };
             }
             let set = instance.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
-            // The comparison needs an upstream that answers, and clients do not wait for that.
+            // Switching to the upstream needs a divergence check, which waits for the upstream to
+            // answer. Let clients log in first, so that they can move on to the next host
+            // meanwhile.
             let keeps_out =
                 instance.is_streamless && !instance.accepts_clients && !instance.allows_login_only;
             if !(set || instance.relay.stays_on_relay() && instance.accepts_clients) {
@@ -379,7 +436,8 @@ fn step_for_standby(
             if !instance.has_slots {
                 return AgentStep::EnsureSlots;
             }
-            // Its history may be another one, which can only be told when it is down.
+            // The standby may be failing to stream because its timeline has diverged. That can be
+            // checked only while the server is stopped.
             if instance.is_stuck_without_stream && instance.diverged.is_none() {
                 return AgentStep::Kill;
             }
@@ -387,7 +445,8 @@ fn step_for_standby(
                 true => AgentStep::AskUpstream(upstream.clone()),
                 false => AgentStep::Rest,
             };
-            // A switchover that waits for its primary to stop: what comes before a promotion is done.
+            // This standby is the likely next primary of a switchover. Disconnect its readers now,
+            // while the old primary is still shutting down, to save time at the promotion.
             if instance.is_likely_next_primary {
                 return if instance.has_locked_out_clients {
                     AgentStep::Rest
@@ -395,11 +454,14 @@ fn step_for_standby(
                     AgentStep::ShutReaders
                 };
             }
-            // Its data ages, and it could not be promoted as it is. It acknowledges commits meanwhile.
+            // The standby has paused replay until it restarts with higher settings. It still
+            // acknowledges commits, but its data grows stale and it could not be promoted in this
+            // state.
             if instance.has_too_low_settings {
                 return AgentStep::Restart(upstream.clone());
             }
-            // The primary's slot has a position only after a stream from there.
+            // Switch to a relay only after streaming from the primary, because only that gives this
+            // standby's slot on the primary an LSN.
             let may_relay = instance.accepts_clients
                 && (instance.is_streaming || instance.relay.stays_on_relay());
             if let Some(relay) = instance.relay.desired.as_ref().filter(|_| may_relay)
@@ -407,8 +469,10 @@ fn step_for_standby(
             {
                 return AgentStep::Relay(relay.clone());
             }
-            // Readers. They stay until it is to be promoted, also while it has no upstream. They come
-            // in when it streams from a primary: before that its WAL may reach further than the epoch's.
+            // Admit readers only once the standby streams from the promoted primary. Before that,
+            // it may contain WAL that is not part of the new primary's history. Once admitted,
+            // readers stay until the standby is about to be promoted, even while it has no
+            // upstream.
             let reads = instance.is_streaming && instance.promoted_epoch >= epoch;
             match instance.accepts_clients {
                 true if instance.needs_access_rewrite => AgentStep::Open,
@@ -420,12 +484,15 @@ fn step_for_standby(
     }
 }
 
-/// O: a copy of an outside primary. Readers stay while the source is away.
+/// Returns the next step for a standby of an external primary, which Regent does not manage
+/// (section O of `protocol.md`). The standby keeps serving reads while the external primary is
+/// unreachable.
 fn step_for_external_standby(instance: &InstanceSnapshot) -> AgentStep {
     match (&instance.external_action, &instance.data, instance.run) {
         (ExternalFollowAction::Follow(host), ..) => {
             match step_for_standby(instance, Epoch::NONE, host) {
-                // A rewind would need more rights at the source, and a checkpoint there.
+                // Clone instead of rewinding, because a rewind would need more privileges on the
+                // external primary, and a checkpoint there.
                 AgentStep::Rewind(host) => AgentStep::Clone(host),
                 step => step,
             }
@@ -462,7 +529,11 @@ fn step_for_external_standby(instance: &InstanceSnapshot) -> AgentStep {
     }
 }
 
-/// D, detach: first the receipt that it acknowledges nothing any more, then how far it got.
+/// Returns the next step for a standby that must detach from the old primary during a failover or
+/// switchover.
+///
+/// The standby first promises that it no longer acknowledges commits. After replaying all of its
+/// WAL, it reports its final LSN.
 fn step_to_detach(
     agent_state: &AgentState,
     instance: &InstanceSnapshot,
@@ -475,14 +546,16 @@ fn step_to_detach(
     let detached = !instance.has_receiver
         && match &instance.data {
             DataDirState::Present(on_disk) => *on_disk == StartupRole::Standby(None),
-            // What is not a database acknowledges nothing.
+            // Without a usable database, the instance cannot acknowledge commits once no process is
+            // running.
             DataDirState::Empty | DataDirState::Broken => !instance.is_running(),
         };
     if !detached {
         return match instance.run {
             ServerRunState::Down => AgentStep::CloseOnDisk,
             ServerRunState::Standby if instance.is_responsive => AgentStep::Detach,
-            // It answers no query, so it cannot be asked: what does not run has no walreceiver.
+            // The server answers no queries, so it cannot be told to detach. Killing it also stops
+            // its walreceiver.
             ServerRunState::Standby | ServerRunState::Starting => AgentStep::Kill,
             ServerRunState::Primary | ServerRunState::Stopping | ServerRunState::Rebuilding => {
                 AgentStep::Rest
@@ -491,7 +564,8 @@ fn step_to_detach(
     }
     match stored_promise {
         None => {
-            // It has replayed everything by now: one receipt says both.
+            // If the standby has already replayed all of its WAL, a single fence acknowledgement
+            // reports both the detach and the final LSN.
             let is_recruit = instance.run == ServerRunState::Standby
                 && instance.is_responsive
                 && instance.has_replayed_all;
@@ -516,7 +590,8 @@ fn step_to_detach(
             ServerRunState::Down => {
                 resend_ack_if_missing(instance, promise, AgentStep::StartStandby(None))
             }
-            // It was sent when it was written; what comes before a promotion does not wait for its answer.
+            // The fence acknowledgement was sent when it was stored. The likely next primary can
+            // disconnect its readers without waiting for the coordinators' answer.
             ServerRunState::Standby
                 if instance.is_responsive
                     && instance.is_likely_next_primary
@@ -529,8 +604,11 @@ fn step_to_detach(
     }
 }
 
-/// D, fetch: stream from a recruit that is ahead, then detach once more and say how far it reaches; a
-/// receipt may only rise.
+/// Returns the next step for a detached standby that must fetch missing WAL from the standby
+/// `from`, which is further ahead.
+///
+/// The standby streams until it reaches `upto`, detaches again, and reports its new final LSN. A
+/// new fence acknowledgement may only report a higher LSN than the previous one.
 fn step_to_fetch_wal(
     agent_state: &AgentState,
     instance: &InstanceSnapshot,
@@ -566,7 +644,8 @@ fn step_to_fetch_wal(
             "cannot fetch WAL: this standby has WAL that the source standby does not have",
         ),
         (ServerRunState::Standby, _) => AgentStep::Follow(from.clone()),
-        // D16: only `Follow` compares.
+        // Start without an upstream, because only the `Follow` step checks for timeline divergence
+        // (D16) before streaming.
         (ServerRunState::Down, _) => AgentStep::StartStandby(None),
         (ServerRunState::Primary, _) => AgentStep::Kill,
         (ServerRunState::Starting | ServerRunState::Stopping | ServerRunState::Rebuilding, _) => {
@@ -575,7 +654,11 @@ fn step_to_fetch_wal(
     }
 }
 
-/// D, stop and resign: no process, closed on disk, then the receipt.
+/// Returns the next step for an old primary that must stop for a failover or switchover. If
+/// `in_order` is true, it is shut down cleanly where possible.
+///
+/// The fence acknowledgement is sent only after no process is left and the data directory is marked
+/// as a standby, so that the instance cannot come back as a primary.
 fn step_to_stop_primary(
     agent_state: &AgentState,
     instance: &InstanceSnapshot,
@@ -599,7 +682,8 @@ fn step_to_stop_primary(
         return AgentStep::CloseOnDisk;
     }
     match stored_promise {
-        // Where its WAL ends is found out later: the old primary's end must not wait for that.
+        // The first fence acknowledgement may lack the end of the WAL, so that the failover does
+        // not have to wait for it. Send an updated one now that the LSN is known.
         Some(promise)
             if instance.position > promise.position && promise.proof == FenceAckKind::Stopped =>
         {
@@ -626,7 +710,8 @@ fn step_to_stop_primary(
     }
 }
 
-/// The receipt again, while the log does not have it.
+/// Returns the step that sends the fence acknowledgement again if the Raft log does not have it
+/// yet, and `otherwise` if it does.
 fn resend_ack_if_missing(
     instance: &InstanceSnapshot,
     promise: &FencePromise,

@@ -1,11 +1,13 @@
-//! How a step is shown: a stable name for searches in logs, and plain words for operators.
+//! The two text forms of an agent step: a stable name for searching logs, and a plain description
+//! for operators.
 
 use std::fmt;
 
 use super::AgentStep;
 
 impl AgentStep {
-    /// The field `step` of a log line. Scripts match it, so it never changes.
+    /// Returns the value of the `step` field in log lines. Scripts match on these names, so they
+    /// must never change.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Rest => "Rest",
@@ -49,7 +51,7 @@ impl AgentStep {
     }
 }
 
-/// What the agent is doing during the step.
+/// Describes to operators what the agent is doing during the step.
 impl fmt::Display for AgentStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

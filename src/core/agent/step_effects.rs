@@ -1,8 +1,10 @@
-//! What the agent's own steps change in what it knows: when one begins, when it is done or has failed,
-//! and when nothing of the database runs any more.
+//! Updates the agent's knowledge of its database when one of the agent's own steps begins, succeeds
+//! or fails, and when the server stops.
 //!
-//! It must never take a step for done that has failed: it may have been done all the same, or half, and
-//! a receipt that says otherwise would be false.
+//! A step that failed may still have taken effect, in whole or in part, so the agent assumes
+//! neither outcome. For example, after a failed start of a standby, the upstream on disk counts as
+//! unknown. Otherwise the agent could report that the standby has detached from the old primary
+//! while it still streams from there.
 
 use super::local_state::{LocalInstanceState, LogView};
 use super::lowered_commits::{LoweredSessionScan, SyncCommitOverride};
@@ -14,7 +16,8 @@ use crate::role::{Lsn, MaintenanceKind, Position};
 use crate::spec::EngineKind;
 
 impl AgentStep {
-    /// Whether a new directive does not wait for this step of the old one, which may take long.
+    /// True if a new directive from the coordinators aborts this step instead of waiting for it,
+    /// because the step can take a long time.
     pub fn is_interruptible(&self, run: ServerRunState) -> bool {
         match self {
             Self::Clone(_)
@@ -28,31 +31,32 @@ impl AgentStep {
             | Self::Relay(_)
             | Self::AskUpstream(_)
             | Self::Compare(_) => true,
-            // Readers.
+            // On a standby, this step only admits read-only clients.
             Self::Open => run == ServerRunState::Standby,
             Self::Greet => true,
             _ => false,
         }
     }
 
-    /// Whether the directory is no database while it is at work.
+    /// True if this step rewrites the data directory (a clone or a rewind), so that the directory
+    /// is not a usable database while the step runs.
     pub fn rebuilds_data(&self) -> bool {
         matches!(self, Self::Clone(_) | Self::Rewind(_))
     }
 
-    /// Whether it starts the server.
     pub fn starts_server(&self) -> bool {
         matches!(self, Self::StartStandby(_) | Self::StartPrimary)
     }
 
-    /// Whether it ends everything.
+    /// True if this step stops all processes of the server.
     pub fn stops_server(&self) -> bool {
         matches!(self, Self::Kill | Self::ShutDown | Self::Withdraw | Self::RestartPrimary)
     }
 }
 
 impl LocalInstanceState {
-    /// The work that is to be done now.
+    /// Returns the maintenance task (restart, reload or reinit) that is assigned to this instance
+    /// and not yet completed, if any.
     pub fn due_maintenance(&self, from_log: &LogView) -> Option<MaintenanceKind> {
         from_log
             .maintenance_task
@@ -60,7 +64,8 @@ impl LocalInstanceState {
             .map(|(_, kind)| kind)
     }
 
-    /// A step has ended that was begun while `work` was asked for: whether that is done by it.
+    /// Marks the maintenance task `work` as completed if the finished `step` fulfils it. `work` is
+    /// the task that was assigned when the step began.
     pub fn record_maintenance_done(
         &mut self,
         step: &AgentStep,
@@ -77,7 +82,8 @@ impl LocalInstanceState {
         }
     }
 
-    /// A step is about to be done.
+    /// Records that `step` is about to run. Knowledge that the step may invalidate is discarded
+    /// now, because the step can fail halfway.
     pub fn record_step_begun(&mut self, step: &AgentStep) {
         self.activity = step.to_string();
         self.restarting |= *step == AgentStep::RestartPrimary;
@@ -90,7 +96,8 @@ impl LocalInstanceState {
             AgentStep::WriteEpoch(epoch) => self.begun_epoch = self.begun_epoch.max(*epoch),
             AgentStep::Block => self.loaded_sync_set = None,
             AgentStep::SetNames(_) => self.are_commits_blocked = false,
-            // It may be interrupted at any point.
+            // The step can be interrupted at any point, which leaves either the old or the new
+            // upstream on disk.
             AgentStep::Follow(_) => self.mark_upstream_unknown(),
             AgentStep::Relay(_) => {
                 self.mark_upstream_unknown();
@@ -101,9 +108,10 @@ impl LocalInstanceState {
         }
     }
 
-    /// It is over, one way or another.
+    /// Records that `step` has ended, whether it succeeded or not.
     pub fn record_step_ended(&mut self, step: &AgentStep) {
-        // A look may be older than the step; letting in and shutting out change no names.
+        // The last poll may predate this step, so an unexpected `synchronous_standby_names` in that
+        // poll proves nothing. Steps that only admit or reject clients do not change that setting.
         if !matches!(
             step,
             AgentStep::Open | AgentStep::Greet | AgentStep::Close | AgentStep::ShutOut
@@ -114,9 +122,10 @@ impl LocalInstanceState {
         self.activity.clear();
     }
 
-    /// It failed, and may have been done all the same, or half; `runs`: the fencer has something running.
+    /// Records that `step` failed, although it may have taken effect in whole or in part. `runs` is
+    /// true if the fencer reports a running server process.
     pub fn record_step_failed(&mut self, step: &AgentStep, runs: bool) {
-        // The disk may name an upstream.
+        // The failed start may already have written an upstream to the standby's configuration.
         if matches!(step, AgentStep::StartStandby(_)) {
             self.mark_upstream_unknown();
         }
@@ -128,7 +137,8 @@ impl LocalInstanceState {
         }
     }
 
-    /// The upstream on disk is not known any more.
+    /// Marks the upstream in the standby's configuration as unknown. The instance's own name is the
+    /// placeholder, because it matches no upstream that a directive can specify.
     fn mark_upstream_unknown(&mut self) {
         self.relay.in_use = None;
         if matches!(self.data, DataDirState::Present(StartupRole::Standby(_))) {
@@ -137,8 +147,12 @@ impl LocalInstanceState {
         }
     }
 
-    /// D18: names of streams have changed. A standby with a new name follows its upstream again. A primary
-    /// whose set has a renamed member puts the set in force again, through the closed one (D7).
+    /// Records that the names of replication streams have changed (the replication stream identity
+    /// rule, D18).
+    ///
+    /// If the instance's own name changed (`is_own_name`), the standby must connect to its upstream
+    /// again. If the name of a synchronous standby changed (`is_member`), the primary must write
+    /// `synchronous_standby_names` again, following the sync set transition rule (D7).
     pub fn record_streams_renamed(&mut self, is_own_name: bool, is_member: bool) {
         if is_own_name && matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))))
         {
@@ -149,7 +163,9 @@ impl LocalInstanceState {
         }
     }
 
-    /// Everything of this run is over.
+    /// Records that the server is no longer running, and resets all state that belonged to that
+    /// run. `proven` is true if the kernel confirmed that no process is left. `in_order` is true if
+    /// an operator shut the server down cleanly.
     pub fn record_server_ended(&mut self, proven: bool, in_order: bool) {
         (self.running, self.stopping, self.accepts_clients) = (false, false, false);
         (self.had_clients_at_takeover, self.is_access_uncertain, self.allows_login_only) =
@@ -176,8 +192,12 @@ impl LocalInstanceState {
         }
     }
 
-    /// A run began, after the end with this receipt. One that ended before its start was told stays ended:
-    /// that end would not be told again.
+    /// Records that the server was started. `after` is the sequence number of the last server exit
+    /// that the fencer had reported before this start.
+    ///
+    /// If a later exit has been reported already, the new server has died and remains marked as
+    /// stopped. Otherwise the agent would consider it running forever, because the fencer does not
+    /// report that exit again.
     pub fn record_server_started(&mut self, after: u64) {
         self.restarting = false;
         if self.last_exit_sequence > after {
@@ -187,30 +207,39 @@ impl LocalInstanceState {
         self.running = true;
     }
 
-    /// E2: a server runs that an earlier start of the agent began. Clients may be in.
+    /// Records that the agent has taken over a running server from a previous agent process (the
+    /// agent takeover rule, E2). Clients may already be connected.
     pub fn record_server_adopted(&mut self) {
         self.record_server_started(0);
         (self.are_clients_locked_out, self.has_accepted_clients) = (false, true);
     }
 
-    /// It was started as a standby of this instance, or without an upstream.
+    /// Records that the server was started as a standby of `upstream`, or without an upstream if
+    /// that is `None`. `after` is the sequence number of the last server exit before this start.
     pub fn record_standby_started(&mut self, after: u64, upstream: Option<InstanceName>) {
         self.record_server_started(after);
         self.data = DataDirState::Present(StartupRole::Standby(upstream));
     }
 
-    /// It was started as a primary.
+    /// Records that the server was started as a primary. `after` is the sequence number of the last
+    /// server exit before this start.
     pub fn record_primary_started(&mut self, after: u64) {
         self.record_server_started(after);
         self.data = DataDirState::Present(StartupRole::Primary);
     }
 
-    /// It was stopped: in order, if it is known where that `clean` end is, and without the epoch that its
-    /// WAL carries. `closed`: what lies on disk does not start as a primary.
+    /// Records that the agent has stopped the primary.
+    ///
+    /// - `proven` is true if the kernel confirmed that no process is left.
+    /// - `clean` is the end of the WAL after a clean shutdown, and `None` otherwise. For
+    ///   PostgreSQL, this function fills in the position's epoch.
+    /// - `closed` is true if the data directory can no longer start as a primary.
     pub fn record_primary_stopped(&mut self, proven: bool, clean: Option<Position>, closed: bool) {
         let placed = clean.filter(|_| self.engine != EngineKind::Postgres);
-        // A successor must report the same epoch as this end (D3). If the transaction that was begun never
-        // reached the WAL, no standby has its epoch, so naming it can only withhold that proof.
+        // The candidate completeness rule (D3) requires the successor to report the same epoch as
+        // this final position. So include an epoch whose first transaction was only begun. If that
+        // transaction never reached the WAL, no standby has the epoch, so including it can only
+        // make the proof fail, which is safe.
         let epoch = placed.map_or(self.written_epoch.max(self.begun_epoch), |end| end.epoch);
         self.record_server_ended(proven, false);
         if closed {
@@ -220,58 +249,65 @@ impl LocalInstanceState {
         self.stopped_wal_end = clean.map(|end| Position { epoch, ..end });
     }
 
-    /// What lies on disk comes up as a standby without an upstream.
+    /// Records that the data directory can now start only as a standby without an upstream.
     pub fn record_detached_on_disk(&mut self) {
         self.data = DataDirState::Present(StartupRole::Standby(None));
     }
 
-    /// Where the WAL of a database that is down ends, without its epoch: never less than what it
-    /// `may_carry`, since a recruit that says too little loses writes.
+    /// Records the end of the WAL of a stopped server. The epoch in that WAL is not known, so the
+    /// position gets at least `may_carry`, the highest epoch that the WAL may contain. If an
+    /// instance understated its position, a failover could choose a standby with less WAL and lose
+    /// writes.
     pub fn record_wal_end(&mut self, end: Position, may_carry: Epoch) {
         let epoch = self.written_epoch.max(may_carry);
         self.stopped_wal_end = Some(Position { epoch, ..end });
     }
 
-    /// It has no upstream any more; where its WAL ends, if all of that was replayed at once.
+    /// Records that the standby no longer has an upstream. `replayed` is the end of its WAL if all
+    /// of it has been replayed already, and `None` otherwise.
     pub fn record_detached(&mut self, replayed: Option<Position>) {
         self.data = DataDirState::Present(StartupRole::Standby(None));
-        // The names went with the upstream.
+        // Removing the upstream from the configuration also removed the list of synchronous
+        // standbys.
         (self.replayed_end, self.loaded_sync_set) = (replayed, None);
         self.written_epoch = self.written_epoch.max(replayed.map_or(Epoch::NONE, |end| end.epoch));
         if let Some((seen, _)) = &mut self.last_poll {
             seen.receiver = None;
-            // The grant can come before the next look. The older position would pass for lost data (N3).
+            // This standby may be chosen as primary before the next poll. With the older position,
+            // the promotion position check (N3) would wrongly conclude that data was lost.
             if self.engine == EngineKind::Driver {
                 seen.position = replayed.unwrap_or(seen.position);
             }
         }
     }
 
-    /// All that was received is replayed.
+    /// Records that the standby has replayed all the WAL that it received, up to `end`.
     pub fn record_replayed(&mut self, end: Position) {
         self.replayed_end = Some(end);
         self.written_epoch = self.written_epoch.max(end.epoch);
     }
 
-    /// It follows another one from here on.
+    /// Records that the standby is now configured to stream from `upstream`.
     pub fn record_new_upstream(&mut self, upstream: InstanceName) {
         self.data = DataDirState::Present(StartupRole::Standby(Some(upstream)));
         (self.replayed_end, self.not_streaming_since, self.upstream_checks) =
             (None, None, UpstreamProbes::default());
-        // They went with the upstream that was set.
+        // The list of synchronous standbys and the upstream's WAL end belonged to the previous
+        // upstream.
         (self.loaded_sync_set, self.upstream_wal_end) = (None, Lsn(0));
-        // What was seen was the last upstream's.
+        // The walreceiver seen in the last poll was connected to the previous upstream.
         if let Some((seen, _)) = &mut self.last_poll {
             seen.receiver = None;
         }
     }
 
-    /// Its WAL was compared with its upstream's.
+    /// Records whether the standby's WAL has diverged from its upstream's history.
     pub fn record_divergence(&mut self, diverged: bool) {
         self.diverged = Some(diverged);
     }
 
-    /// It was rewound or cloned.
+    /// Records that the data directory was rewound or cloned, and now has the data generation
+    /// `generation`.
     pub fn record_data_rebuilt(&mut self, generation: u64) {
         self.data_generation = generation;
         self.diverged = Some(false);
@@ -279,8 +315,11 @@ impl LocalInstanceState {
         (self.written_epoch, self.begun_epoch) = (Epoch::NONE, Epoch::NONE);
     }
 
-    /// The names of a set are on disk and loaded, which reads as `text`. On a primary a transaction that
-    /// was begun under them has returned.
+    /// Records that `synchronous_standby_names` was written and loaded for the set of synchronous
+    /// standbys with revision `set`. `text` is the value that PostgreSQL shows.
+    ///
+    /// On a primary, the step has also completed a transaction under the new value, so the set is
+    /// now in effect.
     pub fn record_sync_names_loaded(&mut self, set: Revision, text: String) {
         self.loaded_sync_set = Some(set);
         self.expected_sync_names = text;
@@ -288,12 +327,13 @@ impl LocalInstanceState {
         self.sync_set_in_effect = primary.then_some(set);
     }
 
-    /// Nothing runs: they are set, and waited for, right after the start.
+    /// Records the set of synchronous standbys for a server that is not running. The agent applies
+    /// the set, and waits for it to take effect, right after the start.
     pub fn record_sync_names_deferred(&mut self, set: Revision) {
         self.loaded_sync_set = Some(set);
     }
 
-    /// Recovery is over, and this timeline has begun.
+    /// Records that the promotion has ended recovery and begun `timeline`.
     pub fn record_promoted(&mut self, timeline: u32) {
         self.data = DataDirState::Present(StartupRole::Primary);
         (self.replayed_end, self.history, self.has_accepted_clients) =
@@ -304,14 +344,16 @@ impl LocalInstanceState {
         }
     }
 
-    /// The first transaction of the epoch returned.
+    /// Records that the new primary has committed the first transaction of `epoch`.
     pub fn record_epoch_written(&mut self, epoch: Epoch) {
         self.written_epoch = self.written_epoch.max(epoch);
-        // A transaction begun after the promotion returned under the names set before it.
+        // This transaction began after the promotion and completed, so the set of synchronous
+        // standbys that was configured before it is in effect.
         self.sync_set_in_effect = self.sync_set_in_effect.or(self.loaded_sync_set);
     }
 
-    /// Clients are let in, but for these.
+    /// Records that the server accepts client connections, except for the roles and databases in
+    /// `refused`.
     pub fn record_clients_admitted(&mut self, refused: Vec<SyncCommitOverride>) {
         (self.accepts_clients, self.is_access_uncertain, self.are_clients_locked_out) =
             (true, false, false);
@@ -319,27 +361,32 @@ impl LocalInstanceState {
         self.refused_overrides = Some(refused);
     }
 
-    /// Clients may log in to a standby that must not be read.
+    /// Records that clients can log in to this standby, although it refuses their queries. A client
+    /// with a list of hosts tries the next host only after a login.
     pub fn record_logins_allowed(&mut self) {
         (self.allows_login_only, self.are_clients_locked_out) = (true, false);
     }
 
-    /// Clients are shut out, and none is left.
+    /// Records that the server rejects client connections, and that no client session is left.
     pub fn record_clients_rejected(&mut self) {
         (self.accepts_clients, self.is_access_uncertain, self.are_clients_locked_out) =
             (false, false, true);
         self.allows_login_only = false;
     }
 
-    /// This instance may serve, so clients that were in at the takeover may stay. They are let in once more
-    /// when the epoch is known to be written: the takeover could not ask the server for its access list.
+    /// Records that this primary may accept writes, so that clients who were connected when the
+    /// agent took over the server may stay.
+    ///
+    /// The agent repeats the step that admits clients once it knows that the epoch is in the WAL,
+    /// because it could not query the server's access rules during the takeover.
     pub fn keep_adopted_clients(&mut self) {
         if std::mem::take(&mut self.had_clients_at_takeover) {
             (self.accepts_clients, self.is_access_uncertain) = (true, true);
         }
     }
 
-    /// These are refused, and the sessions that were to end are over.
+    /// Records that the roles and databases in `refused` are now denied access, and that the
+    /// sessions which had lowered `synchronous_commit` were terminated.
     pub fn record_lockout_applied(&mut self, refused: Vec<SyncCommitOverride>) {
         self.refused_overrides = Some(refused);
         self.lowered_sessions.sessions.clear();

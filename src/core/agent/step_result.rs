@@ -1,102 +1,115 @@
-//! The results of steps, and how each changes the agent's knowledge of its database.
+//! The results that the agent's steps return, such as "the standby has detached" or "the promotion
+//! began this timeline".
+//!
+//! The code that executes a step does not change the agent's knowledge of its database directly. It
+//! returns a `StepResult` value, which `LocalInstanceState::apply_step_result` records.
 
 use super::{DataDirContents, DataDirState, LocalInstanceState, SyncCommitOverride};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::Position;
 
-/// The result of a step that has succeeded.
+/// The result of a step that the agent has executed to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepResult {
-    /// No process of the server is left.
+    /// The server was stopped, and none of its processes is left.
     Ended {
-        /// The kernel says so.
+        /// True if the kernel confirmed that no process is left.
         is_proven: bool,
     },
     /// The primary has stopped for a switchover.
     Stopped {
-        /// The kernel says that no process is left.
+        /// True if the kernel confirmed that no process is left.
         is_proven: bool,
-        /// Where the WAL ends, if the stop was in order.
+        /// The end of the WAL after a clean shutdown. `None` if the shutdown was not clean.
         clean: Option<Position>,
-        /// The directory starts only as a standby.
+        /// True if the data directory can now start only as a standby.
         is_closed: bool,
     },
-    /// The directory starts only as a standby without an upstream.
+    /// The data directory can now start only as a standby without an upstream.
     ClosedOnDisk,
-    /// The WAL of a stopped server ends here, and carries at most this epoch.
+    /// The end of a stopped server's WAL was found. Carries that position, and the highest epoch
+    /// that the WAL may contain.
     FoundEnd(Position, Epoch),
-    /// The standby has no upstream. With a position it has also replayed all its WAL.
+    /// The standby no longer has an upstream. Carries the end of its WAL if the standby has also
+    /// replayed all of it.
     Detached(Option<Position>),
-    /// The standby has replayed all its WAL.
+    /// The standby has replayed all its WAL, up to this position.
     Replayed(Position),
-    /// A standby was started, with this upstream.
+    /// The server was started as a standby.
     StartedStandby {
-        /// The fencer's last receipt before the start.
+        /// Sequence number of the last server exit that the fencer had reported before this start.
         after: u64,
-        /// The upstream.
+        /// The instance to stream from. `None` if the standby was started without an upstream.
         upstream: Option<InstanceName>,
     },
-    /// A primary was started.
+    /// The server was started as a primary.
     StartedPrimary {
-        /// The fencer's last receipt before the start.
+        /// Sequence number of the last server exit that the fencer had reported before this start.
         after: u64,
     },
-    /// The standby follows this instance.
+    /// The standby is now configured to stream from the given instance.
     Follows(InstanceName),
-    /// The standby streams from this relay.
+    /// The standby is now configured to stream from the given standby (cascading replication).
     Relayed(InstanceName),
-    /// The upstream was asked for its role.
+    /// The agent has queried the standby's upstream to find out whether it is a primary.
     AskedUpstream {
-        /// It answered as a primary.
+        /// True if the upstream accepted a session and is out of recovery.
         is_primary: bool,
     },
-    /// The WAL was compared with the upstream's.
+    /// The standby's WAL was compared with its upstream's history.
     Compared {
-        /// It has left the upstream's history.
+        /// True if the standby has WAL that is not part of the upstream's history.
         has_diverged: bool,
     },
-    /// The upstream lacks WAL that this instance needs, as this sentence says.
+    /// The standby must be cloned, because its upstream lacks WAL that the standby needs. Carries
+    /// an explanation for operators.
     NeedsClone(String),
-    /// The directory was rewound, and has this generation.
+    /// The data directory was rewound. Carries its new data generation number.
     Rewound(u64),
-    /// The directory was cloned, and has this generation.
+    /// The data directory was cloned. Carries its contents and its new data generation number.
     Cloned(DataDirContents, u64),
-    /// A rewind or a clone broke off, and left this.
+    /// A rewind or a clone failed partway.
     NotRebuilt {
-        /// The contents of the directory.
+        /// What the data directory contains now.
         found: DataDirContents,
-        /// Another rewind would fail too.
+        /// True if another rewind would fail too, so that only a clone can repair the directory.
         needs_clone: bool,
     },
-    /// The other instances have replication slots.
+    /// This server now has a replication slot for each other instance.
     HasSlots,
-    /// No server runs, so the names of this set follow its start.
+    /// The server is not running, so the set of synchronous standbys with this revision is applied
+    /// right after its start.
     WillHaveNames(Revision),
-    /// The names of this set are loaded, and read as this text.
+    /// `synchronous_standby_names` was written and loaded. Carries the revision of the set of
+    /// synchronous standbys, and the value that PostgreSQL shows.
     HasNames(Revision, String),
-    /// No commit returns. The names read as this text.
+    /// All commits now wait, because `synchronous_standby_names` matches no standby. Carries the
+    /// value that PostgreSQL shows.
     Blocked(String),
-    /// Recovery is over, and this timeline has begun.
+    /// The promotion has ended recovery and begun this timeline.
     Promoted(u32),
-    /// A promotion has failed with this error before the deadline was armed or the driver was told to promote
-    /// (N9). The machine treats it as a failed step.
+    /// A promotion failed with this error before the fencer's deadline was set or the driver was
+    /// asked to promote. The agent treats this as a failed step, but knows that the server is still
+    /// a standby, which the standby preservation rule (N9) protects from being killed.
     PromotionNotSent(String),
-    /// The first transaction of this epoch has returned.
+    /// The new primary has committed the first transaction of this epoch.
     Wrote(Epoch),
-    /// The gates of the partitions are set for this epoch.
+    /// The write gates, which determine the partitions that this half of an active-active pair may
+    /// write, are set for this epoch.
     Gated(Epoch),
-    /// Clients are let in, except these.
+    /// The server accepts client connections, except for the listed roles and databases.
     Opened(Vec<SyncCommitOverride>),
-    /// Clients may log in to a standby that refuses their queries.
+    /// Clients can now log in to this standby, although it refuses their queries.
     Greeted,
-    /// These are refused, and the sessions that lowered `synchronous_commit` are terminated.
+    /// The listed roles and databases are denied access, and the sessions that lowered
+    /// `synchronous_commit` were terminated.
     ShutOut(Vec<SyncCommitOverride>),
-    /// Clients are shut out, and none is left.
+    /// The server rejects client connections, and no client session is left.
     Closed,
 }
 
 impl LocalInstanceState {
-    /// Takes the result of a step.
+    /// Updates the agent's knowledge of its database with the result of a step.
     pub fn apply_step_result(&mut self, done: StepResult) {
         match done {
             StepResult::Ended { is_proven } => self.record_server_ended(is_proven, false),

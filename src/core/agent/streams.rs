@@ -1,7 +1,12 @@
-//! D18: which streams of WAL are an instance's own, and which of the others the primary's agent ends.
+//! Tells the replication connections of this service's instances from foreign ones, and chooses the
+//! foreign connections that the primary's agent terminates. See the replication stream identity
+//! rule (D18).
 //!
-//! PostgreSQL counts each receiver that gives a listed name, whatever its role or host. So safety rests on
-//! the names, which no other receiver takes by chance. Ending a foreign stream only comes after the fact.
+//! PostgreSQL accepts commit acknowledgements from any WAL receiver whose `application_name` is
+//! listed in `synchronous_standby_names`, whatever its role or host. If a backup tool acknowledged
+//! a commit under a standby's name, a failover could lose that commit. Safety therefore depends on
+//! names that no other receiver uses by accident. Terminating a foreign connection only limits the
+//! damage afterwards.
 
 use std::collections::BTreeMap;
 
@@ -10,65 +15,78 @@ use serde::{Deserialize, Serialize};
 use crate::id::{InstanceName, Revision};
 use crate::time::{ClockReading, Micros};
 
-/// A stream of Regent's own role looks foreign for a moment while it ends, or while its name changes.
+/// How long a connection that uses Regent's replication role may appear foreign before it is
+/// terminated. A legitimate connection briefly appears foreign while it closes, or while its name
+/// changes.
 const OWN_ROLE_GRACE: Micros = Micros::from_ms(1_000);
-/// A foreign receiver connects again within seconds, so its report outlasts its stream.
+/// How long a terminated foreign connection is still reported. Its receiver usually reconnects
+/// within seconds, so the report must outlast the connection.
 const REPORTED_FOR: Micros = Micros::from_ms(30_000);
 
-/// The one name under which each instance streams. The agent keeps them over restarts.
+/// The `application_name` that each instance uses for replication. The agent stores these names
+/// across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamNames {
-    /// The incarnation and the revision of the instruction that changed them last.
+    /// The cluster incarnation and Raft log revision of the instruction that last changed the
+    /// names.
     changed: (u64, Revision),
-    /// Empty below the feature level of tagged names.
+    /// The `application_name` of each instance. Empty until the cluster's feature level supports
+    /// tagged names, in which case the plain instance names are used.
     names: BTreeMap<InstanceName, String>,
 }
 
-/// A receiver of WAL, as its sender shows it.
+/// A replication connection, as the sending server reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicationConnection {
-    /// The walsender.
+    /// Process ID of the walsender.
     pub pid: i32,
-    /// The receiver's `application_name`.
+    /// The `application_name` of the WAL receiver.
     pub name: String,
-    /// The receiver has logged in as Regent's replication role.
+    /// True if the WAL receiver logged in as Regent's replication role.
     pub has_own_role: bool,
-    /// The instance whose replication slot the stream holds.
+    /// The instance whose replication slot this connection uses, or `None` if it uses no instance's
+    /// slot.
     pub slot_owner: Option<InstanceName>,
-    /// Its role and its address, for operators.
+    /// The receiver's database role and network address, for messages to operators.
     pub origin: String,
 }
 
-/// Whose stream it is.
+/// Whether a replication connection belongs to an instance of the service, imitates one, or is
+/// unrelated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamOwner {
-    /// It has this instance's name, role and slot.
+    /// The connection belongs to this instance: it has the instance's name and slot, and uses
+    /// Regent's replication role.
     Instance(InstanceName),
-    /// It has the name or the slot of this instance, and is not its stream.
+    /// The connection uses this instance's name or slot, but does not belong to the instance.
     Foreign(InstanceName),
-    /// It has nothing of an instance: a subscriber, or a backup.
+    /// The connection uses no instance's name or slot. It may be a logical subscriber or a backup,
+    /// for example.
     Other,
 }
 
 impl StreamNames {
-    /// The name of an instance's stream.
+    /// Returns the `application_name` that `instance` uses for replication.
     pub fn name_of<'n>(&'n self, instance: &'n InstanceName) -> &'n str {
         self.names.get(instance).map_or(instance.as_str(), String::as_str)
     }
 
-    /// The instances whose names an instruction has given.
+    /// Returns the instances to which the coordinators have assigned a replication name.
     pub fn instances(&self) -> impl Iterator<Item = &InstanceName> {
         self.names.keys()
     }
 
-    /// Takes the names of an instruction. A node that lags must not bring an earlier name back.
+    /// Adopts the names from an instruction that was read at the cluster incarnation and revision
+    /// `at`. An older instruction is ignored, so that a lagging coordinator cannot bring back an
+    /// earlier name.
     pub fn update(&mut self, at: (u64, Revision), names: &BTreeMap<InstanceName, String>) {
         if at >= self.changed && *names != self.names {
             *self = Self { changed: at, names: names.clone() };
         }
     }
 
-    /// Judges a stream. PostgreSQL compares names without regard to case.
+    /// Determines to whom a replication connection belongs. A name counts as imitated regardless of
+    /// case, because PostgreSQL compares standby names that way.
     pub fn owner(&self, stream: &ReplicationConnection, instances: &[InstanceName]) -> StreamOwner {
         let is_named = |instance: &&InstanceName| {
             [self.name_of(instance), instance.as_str()]
@@ -85,12 +103,13 @@ impl StreamNames {
     }
 }
 
-/// The foreign streams of a primary, between two looks.
+/// Tracks the foreign replication connections on a primary from one poll to the next. A connection
+/// is foreign if it uses an instance's name or slot without belonging to that instance.
 #[derive(Clone, Debug, Default)]
 pub struct ForeignStreams {
-    /// Since when each walsender is seen as foreign.
+    /// When each walsender was first seen serving a foreign connection, by process ID.
     first_seen_at: BTreeMap<i32, ClockReading>,
-    /// The newest one that was ended.
+    /// The foreign connection that was terminated most recently.
     last_terminated: Option<TerminatedStream>,
 }
 
@@ -98,12 +117,17 @@ pub struct ForeignStreams {
 struct TerminatedStream {
     at: ClockReading,
     text: String,
+    /// True if PostgreSQL would have accepted this connection's acknowledgements for synchronous
+    /// commits.
     could_acknowledge: bool,
 }
 
 impl ForeignStreams {
-    /// Returns the walsenders to end, of the foreign streams of one look. In lease mode no commit waits for a
-    /// name, so only a stream that takes an instance's slot does harm.
+    /// Takes the foreign connections found by one poll, and returns the process IDs of the
+    /// walsenders to terminate.
+    ///
+    /// If `is_quorum` is false, replication is asynchronous and no commit waits for a standby name.
+    /// Only a connection that occupies an instance's slot does harm then.
     pub fn select_for_termination(
         &mut self,
         foreign: &[(ReplicationConnection, InstanceName)],
@@ -131,12 +155,14 @@ impl ForeignStreams {
         ended
     }
 
-    /// The text of the condition `foreign_stream`, while it holds.
+    /// Returns the message of the `foreign_stream` condition, or `None` if no foreign connection
+    /// was terminated recently.
     pub fn condition_message(&self, now: ClockReading) -> Option<&str> {
         self.recent(now).map(|it| it.text.as_str())
     }
 
-    /// The same text, if commits may have returned on the word of that receiver.
+    /// Returns the message about a recently terminated foreign connection, but only if that
+    /// connection could have acknowledged commits in place of a synchronous standby.
     pub fn tampering_message(&self, now: ClockReading) -> Option<&str> {
         self.recent(now).filter(|it| it.could_acknowledge).map(|it| it.text.as_str())
     }

@@ -1,7 +1,8 @@
-//! The part of an instruction that decides for how long a primary may accept writes.
+//! The settings from the coordinators that determine for how long a primary may accept writes.
 //!
-//! It is small, so that the agent can store it (see [`super::hold_record`]). An agent that restarts while the
-//! coordinators are unreachable receives no instruction, and uses the stored terms instead.
+//! They are a small subset of the full instruction, so that the agent can store them (see
+//! [`super::hold_record`]). An agent that restarts while the coordinators are unreachable receives
+//! no instruction, and uses the stored terms instead.
 
 use std::collections::BTreeSet;
 
@@ -11,48 +12,55 @@ use super::messages::Instruction;
 use crate::id::{InstanceName, Revision};
 use crate::spec::{CoordinatorLoss, LoweredSync, Policy, ReplicationMode};
 
-/// The terms under which one instance is primary.
+/// The policy settings and pause state that determine for how long a primary may accept writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrimaryTerms {
-    /// Whether commits wait for standbys.
+    /// Whether commits wait for synchronous standbys (quorum mode) or not (lease mode).
     pub mode: ReplicationMode,
-    /// The policy's `ttl_ms`.
+    /// The lease TTL from the policy, in milliseconds.
     pub ttl_ms: u64,
-    /// The primary may continue without the coordinators (protocol.md K).
+    /// True if failsafe mode is enabled: the primary may continue without the coordinators while
+    /// its standbys acknowledge its commits (section K of `protocol.md`).
     pub holds: bool,
-    /// The hold limit, or 0 if there is none. A pause suspends it.
+    /// How long the primary may continue in failsafe mode after its last lease renewal, in
+    /// milliseconds. It is 0 if there is no limit, or while the service is paused.
     pub hold_limit_ms: u64,
-    /// The hard RPO, unless a failover has lifted it (H7).
+    /// The hard RPO to enforce under the recovery point deadline rule (H7). `None` if the policy
+    /// has none, or if a failover has lifted it.
     pub hard_rpo: Option<HardRpo>,
-    /// The policy refuses sessions that lower `synchronous_commit`.
+    /// True if the policy refuses sessions that lower `synchronous_commit`.
     pub is_strict: bool,
-    /// The service is paused.
+    /// True if the service is paused for maintenance.
     pub is_paused: bool,
-    /// The pause for which the fencer gives up its deadline (E5). It is `None` if the policy keeps the
-    /// deadline.
+    /// The pause for which the fencer drops its deadline, under the maintenance pause rule (E5).
+    /// `None` if the service is not paused, if the policy keeps the deadline during a pause, or if
+    /// the service is one half of an active-active pair.
     pub disarms_for: Option<FencerPause>,
 }
 
-/// A declared hard RPO.
+/// A recovery point objective that the primary enforces by blocking commits when other regions fall
+/// too far behind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardRpo {
-    /// The policy's `rpo_ms`.
+    /// The largest allowed data loss, in milliseconds (`rpo_ms` in the policy).
     pub ms: u64,
-    /// The promotable standbys in other regions. One of them must keep up.
+    /// The promotable standbys in other regions. At least one of them must stay within the RPO.
     pub standbys: BTreeSet<InstanceName>,
 }
 
-/// A pause, and the number under which the fencer and the renewals know it.
+/// A maintenance pause, with the number that identifies it to the fencer and in lease renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencerPause {
-    /// The revision at which the service was paused.
+    /// The Raft log revision at which the service was paused.
     pub since: Revision,
-    /// Usually the same revision. See [`Terms::number_pause`].
+    /// The number that identifies the pause to the fencer. It equals `since`, unless
+    /// [`PrimaryTerms::assign_pause_number`] had to raise it.
     pub number: Revision,
 }
 
 impl PrimaryTerms {
-    /// The terms of a policy, for a service that is not paused and has no hard RPO.
+    /// Returns the terms that `policy` sets, assuming that the service is not paused and has no
+    /// hard RPO.
     pub fn from_policy(policy: &Policy) -> Self {
         Self {
             mode: policy.mode,
@@ -66,7 +74,7 @@ impl PrimaryTerms {
         }
     }
 
-    /// The terms that an instruction gives to the instance `me`.
+    /// Returns the terms that an instruction from the coordinators sets for the instance `me`.
     pub fn from_instruction(instruction: &Instruction, me: &InstanceName) -> Self {
         let policy = &instruction.spec.policy;
         let unpaused = Self::from_policy(policy);
@@ -85,12 +93,13 @@ impl PrimaryTerms {
         }
     }
 
-    /// Gives a new pause a number above `obeyed`, the last pause for which the fencer was disarmed.
+    /// Gives a new pause a number above `obeyed`, which is the last pause for which the fencer
+    /// dropped its deadline. `before` contains the terms that these terms replace.
     ///
-    /// The fencer refuses a lower number, and revisions go back when the coordinators are restored from a
-    /// backup. An equal number would let the agent believe that the fencer is already disarmed for this
-    /// pause, which is true only for an agent that has just started. `before` are the terms that these
-    /// replace.
+    /// The fencer refuses a lower number, and revisions can go backwards when the coordinators are
+    /// restored from a backup. An equal number would make the agent believe that the fencer has
+    /// already dropped its deadline for this pause, which can be true only for an agent that has
+    /// just started.
     pub fn assign_pause_number(&mut self, before: Option<&Self>, obeyed: Revision) {
         let Some(pause) = &mut self.disarms_for else { return };
         match before.and_then(|it| it.disarms_for).filter(|known| known.since == pause.since) {
@@ -102,8 +111,9 @@ impl PrimaryTerms {
         }
     }
 
-    /// Whether a commit that the sync set has acknowledged can replace the lease (K1). During a pause it
-    /// always can, so that the coordinators can be stopped under every policy.
+    /// Returns true if a commit that the synchronous standbys have acknowledged can replace the
+    /// lease, under the quorum confirmation rule (K1). In quorum mode this is always allowed during
+    /// a pause, so that the coordinators can be stopped for maintenance whatever the policy says.
     pub fn allows_quorum_confirmation(&self) -> bool {
         self.mode == ReplicationMode::Quorum && (self.holds || self.is_paused)
     }

@@ -1,4 +1,5 @@
-//! Each order in each world: what comes next, and what never does.
+//! Tests which step the agent takes next, and which steps it never takes, for each combination of
+//! desired role and local server state.
 #![allow(clippy::unwrap_used)]
 
 mod fetch;

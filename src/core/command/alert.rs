@@ -1,4 +1,5 @@
-//! Commands for alerts and their outbox. Only nodes propose them, and each may come twice.
+//! Commands for alerts and their notification outbox. Only coordinators propose them, and each
+//! command may be delivered twice.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -7,10 +8,10 @@ use crate::alert::{AlertMessage, AlertSeverity, Symptom};
 use crate::id::Revision;
 use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
 
-/// A change of an alert, or of a receiver's place in the outbox.
+/// A change to an alert, or to a receiver's position in the notification outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum AlertCommand {
-    /// Opens an alert, unless one of the symptoms has been announced.
+    /// Opens an alert, unless one of the symptoms has already been announced.
     #[n(0)]
     Open {
         #[n(0)]
@@ -28,7 +29,7 @@ pub enum AlertCommand {
         #[n(1)]
         message: AlertMessage,
     },
-    /// These symptoms are gone. If they were the last, the alert resolves with this message.
+    /// Removes symptoms from an alert. If none remain, the alert resolves with this message.
     #[n(2)]
     Clear {
         #[n(0)]
@@ -44,13 +45,14 @@ pub enum AlertCommand {
         #[n(0)]
         receiver: String,
     },
-    /// No node names the receiver any more.
+    /// Removes a receiver that is no longer configured on any coordinator.
     #[n(4)]
     Unsubscribe {
         #[n(0)]
         receiver: String,
     },
-    /// The receiver has the notifications up to this number, except those that it has refused.
+    /// Records that the notifications up to number `through` were delivered, except for
+    /// `refused_count` that the receiver refused.
     #[n(5)]
     Acknowledge {
         #[n(0)]

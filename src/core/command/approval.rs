@@ -1,4 +1,5 @@
-//! Commands on approval requests of any kind.
+//! Commands that vote on an approval request or replace it, whichever operation the request belongs
+//! to.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -8,26 +9,26 @@ use crate::reason::Reason;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::APPROVALS_LEVEL;
 
-/// A command on one approval request of a service or a pair.
+/// A command on one approval request of a service or an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ApprovalCommand {
-    /// One approver's answer.
+    /// Records one approver's vote.
     #[n(0)]
     Vote {
-        /// The request.
+        /// The id of the approval request.
         #[n(0)]
         approval: Revision,
-        /// The answer.
+        /// The approver's decision.
         #[n(1)]
         say: VoteChoice,
-        /// Why.
         #[n(2)]
         reason: Reason,
     },
-    /// The leader replaces the request of a cutover that has expired, or whose rules have changed.
+    /// The Raft leader replaces a cutover's approval request that has expired, or whose approval
+    /// rules have changed.
     #[n(1)]
     AskAgain {
-        /// The request that is void.
+        /// The id of the request to replace.
         #[n(0)]
         approval: Revision,
     },

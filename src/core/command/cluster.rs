@@ -1,4 +1,5 @@
-//! Commands about the cluster as a whole.
+//! Commands that affect the whole cluster: bootstrap, incarnations, timing, feature level,
+//! coordinator ids, access bindings and audit records.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -11,10 +12,11 @@ use crate::state::recovery::TierTargets;
 use crate::state::version::{ACCESS_CONTROL_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL};
 use crate::timing::Timing;
 
-/// The cluster row, the members, and records that no table holds.
+/// A command that changes cluster-wide settings or the coordinators' records, or adds an audit
+/// record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ClusterCommand {
-    /// First entry of a cluster's life: its name and the timing that it promises.
+    /// The first entry of a new cluster, which sets its name and timing profile.
     #[n(0)]
     Bootstrap {
         #[n(0)]
@@ -24,10 +26,11 @@ pub enum ClusterCommand {
         #[n(2)]
         timing: Timing,
     },
-    /// After a restore or a quorum-loss recovery: all sessions and leases are void, and nothing is
-    /// granted while a lease of before with a ttl of `hold_ms` may be believed in (`None`: as long as
-    /// the longest ttl known). Never in a log: an offline verb applies it before the new life's first
-    /// snapshot.
+    /// Begins a new cluster incarnation after a restore or a recovery from quorum loss. All
+    /// sessions and leases become invalid. Nothing is granted while a holder may still rely on an
+    /// earlier lease with a TTL of `hold_ms` (`None` means the longest known TTL). This command
+    /// never appears in a Raft log, because an offline tool applies it before the new incarnation's
+    /// first snapshot.
     #[n(1)]
     BeginIncarnation {
         #[n(0)]
@@ -37,19 +40,22 @@ pub enum ClusterCommand {
         #[n(2)]
         hold_ms: Option<u64>,
     },
-    /// Changes the Raft profile's promises; refused while a session's ttl would break C6.
+    /// Changes the Raft timing profile. Refused if an existing session's TTL would no longer fit
+    /// the lease timing budget (C6).
     #[n(2)]
     SetTiming {
         #[n(0)]
         timing: Timing,
     },
-    /// Every member can read this level's commands; it only rises.
+    /// Raises the feature level once every coordinator can read that level's commands. The level
+    /// never decreases.
     #[n(3)]
     RaiseFeatureLevel {
         #[n(0)]
         to: u32,
     },
-    /// A node started: its disk, its boot counter (protocol.md B).
+    /// Records a coordinator's start with its disk id and boot counter, so that a rolled-back disk
+    /// can be detected.
     #[n(4)]
     RecordBoot {
         #[n(0)]
@@ -61,13 +67,14 @@ pub enum ClusterCommand {
         #[n(3)]
         nonce: Nonce,
     },
-    /// A member was asked to be added: its id is this entry's revision.
+    /// Allocates the id of a new coordinator, which is this entry's revision.
     #[n(5)]
     AllocateNode {
         #[n(0)]
         label: String,
     },
-    /// Something people must be able to find later that no table holds (membership, backup, ...).
+    /// Adds an audit record for an action that changes no table, such as a membership change or a
+    /// backup.
     #[n(6)]
     RecordAct {
         #[n(0)]
@@ -79,14 +86,15 @@ pub enum ClusterCommand {
         #[n(3)]
         reason: Reason,
     },
-    /// Attempts that were refused before they became commands (S14).
+    /// Records attempts that were refused before they became commands (audit completeness rule,
+    /// S14).
     #[n(7)]
     RecordRefusals {
         #[n(0)]
         refusals: Vec<RefusedAttempt>,
     },
-    /// The leader waited until no holder of the life before `incarnation` can believe in its lease:
-    /// elections are granted again.
+    /// Resumes granting election leases. The Raft leader proposes this once every lease from before
+    /// `incarnation` must have expired.
     #[n(8)]
     OpenGrants {
         #[n(0)]
@@ -100,7 +108,7 @@ pub enum ClusterCommand {
         #[n(1)]
         targets: TierTargets,
     },
-    /// Replaces the binding of an identity or a pattern. `None` removes it.
+    /// Replaces the access-control binding of an identity or a pattern. `None` removes the binding.
     #[n(10)]
     Bind {
         #[n(0)]
@@ -147,19 +155,19 @@ impl ClusterCommand {
 /// One refused attempt, for the audit chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RefusedAttempt {
-    /// The caller, as its certificate said.
+    /// The caller's identity from its TLS certificate.
     #[n(0)]
     pub by: String,
-    /// What was tried.
+    /// The permission that the attempt required.
     #[n(1)]
     pub verb: Permission,
-    /// On what.
+    /// The target of the attempt.
     #[n(2)]
     pub resource: String,
-    /// Why it was refused.
+    /// Why the attempt was refused.
     #[n(3)]
     pub reason: String,
-    /// How often since the last record of the same kind.
+    /// Number of such attempts since the last record of the same kind.
     #[n(4)]
     pub count: u32,
 }

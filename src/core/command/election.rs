@@ -1,4 +1,4 @@
-//! Commands about one election.
+//! Commands for the leader elections that Regent offers to client applications.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -7,10 +7,10 @@ use super::Expect;
 use crate::id::{Epoch, Locality, Nonce, SessionId};
 use crate::state::version::FIRST_FEATURE_LEVEL;
 
-/// One election.
+/// A command on one leader election among clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ElectionCommand {
-    /// Asks for the leadership of an election, or for a place in its queue.
+    /// Requests the leadership of the election, or joins its queue if there is already a leader.
     #[n(0)]
     Campaign {
         #[n(0)]
@@ -24,8 +24,8 @@ pub enum ElectionCommand {
         #[cbor(n(4), with = "minicbor::bytes")]
         value: Vec<u8>,
     },
-    /// Gives up the leadership or the place in the queue, whichever the session has. A leader
-    /// names its epoch instead: [`Self::ResignEpoch`].
+    /// Gives up the session's leadership or its place in the queue. A leader should use
+    /// [`Self::ResignEpoch`] instead.
     #[n(1)]
     Resign {
         #[n(0)]
@@ -33,7 +33,7 @@ pub enum ElectionCommand {
         #[n(1)]
         nonce: Nonce,
     },
-    /// The holder publishes a value under its epoch.
+    /// The election's leader publishes a value under its epoch.
     #[n(2)]
     Proclaim {
         #[n(0)]
@@ -43,7 +43,7 @@ pub enum ElectionCommand {
         #[cbor(n(2), with = "minicbor::bytes")]
         value: Vec<u8>,
     },
-    /// Sets where the leader of an election should rather be.
+    /// Sets the preferred locality of the election's leader.
     #[n(3)]
     Put {
         #[n(0)]
@@ -51,14 +51,14 @@ pub enum ElectionCommand {
         #[n(1)]
         expect: Expect,
     },
-    /// Removes an election without a leader and without a queue.
+    /// Removes an election that has no leader and no waiting candidates.
     #[n(4)]
     Delete {
         #[n(0)]
         expect: Expect,
     },
-    /// Gives up the leadership under `epoch` and nothing else: one that was delayed on its way ends
-    /// no later lease of the session that the holder believes in (S5).
+    /// Gives up the leadership only if it is still held under `epoch`. Otherwise a delayed request
+    /// could end a later lease on which the holder relies (lease exclusivity rule, S5).
     #[n(5)]
     ResignEpoch {
         #[n(0)]

@@ -1,4 +1,4 @@
-//! The envelope of a command in the log.
+//! The Raft log entry that wraps a command with its format version, caller and deduplication id.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,45 +10,46 @@ use crate::state::version::{CBOR_ENCODING_LEVEL, FEATURE_LEVEL, FIRST_FEATURE_LE
 use crate::state::{cbor_codec, legacy};
 use crate::time::WallMs;
 
-/// Highest version of [`Entry`] and everything in it; an entry carries the one its command needs
-/// ([`Command::level`]), so that a cluster of two releases goes on with what both can read. Lower
-/// ones stay readable (N and N-1 run together); a higher one than the replicated feature level is
-/// refused by every binary alike, and a binary that is too old for the level stops before it
-/// misreads anything (see [`crate::state::version`]).
+/// The highest version of [`CommandEntry`] that this release can read. An entry carries only the
+/// version that its command needs ([`StateCommand::level`]), and lower versions stay readable, so
+/// releases N and N-1 can run together. Every binary refuses a version above the replicated feature
+/// level, and a binary that is too old for that level stops before it misreads anything (see
+/// [`crate::state::version`]).
 pub const ENTRY_VERSION: u16 = FEATURE_LEVEL as u16;
 
-/// Leaves room for the envelope.
+/// Maximum size of a command encoded with numbered fields. It leaves 4 KiB for the rest of the
+/// entry.
 const MAX_NUMBERED_BYTES: usize = MAX_ENTRY_BYTES - 4_096;
 
-/// One log entry's content.
+/// The content of one Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandEntry {
-    /// What it takes to read it: at most [`ENTRY_VERSION`] of the proposer. It must stay the first
-    /// field in every release: it is read before anything else is believed.
+    /// The version needed to read this entry, at most the proposer's [`ENTRY_VERSION`]. It must
+    /// remain the first field in every release, because it is checked before the rest is decoded.
     pub version: u16,
-    /// The proposer's wall clock, for people only.
+    /// The proposer's wall-clock time.
     pub at: WallMs,
-    /// The caller; the node that took the request vouches for it.
+    /// The caller, as authenticated by the coordinator that received the request.
     pub by: Principal,
-    /// For deduplication: a command sent again is answered with the first one's reply.
+    /// The deduplication id. A repeated command gets the reply of the first one.
     pub request: Option<IdempotencyKey>,
-    /// What the command touches. It stands outside `body` so that an entry whose body cannot be
-    /// read quarantines that one service and nothing else.
+    /// The part of the state that the command changes. It is stored outside `body`, so that an
+    /// unreadable body quarantines only the affected service.
     pub scope: EntryScope,
-    /// A [`Command`]. `version` says in which encoding.
+    /// An encoded [`StateCommand`]. `version` determines the encoding.
     pub body: Vec<u8>,
 }
 
-/// Which attempt of which client lane a command is.
+/// Identifies a command across retries, so that it is applied only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
-    /// The lane.
+    /// The client's idempotency slot.
     pub client: ClientId,
-    /// Its number in the lane.
+    /// The command's sequence number in that slot.
     pub serial: Serial,
 }
 
-/// What an entry may touch.
+/// The part of the replicated state that a log entry may change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryScope {
     /// Cluster-wide tables.
@@ -83,7 +84,8 @@ impl CommandEntry {
         let least = command.level();
         let is_new = cbor_codec::is_used_at(least.into());
         let body = (is_new || cbor_codec::is_used_at(level)).then(|| cbor_codec::encode(command));
-        // The positional form is shorter. A command that fitted into an entry below this level still does.
+        // Fall back to the shorter positional encoding, so that a command that fit into an entry at
+        // a lower feature level still fits.
         let (version, body) = match body.filter(|it| is_new || it.len() <= MAX_NUMBERED_BYTES) {
             Some(body) => (least.max(CBOR_ENCODING_LEVEL as u16), body),
             None => (least, legacy::command::encode(command)),
@@ -91,23 +93,23 @@ impl CommandEntry {
         Self { version, at, by, request, scope: command.scope(), body }
     }
 
-    /// The bytes that go into the log.
+    /// Serializes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("an entry has no type postcard refuses")
     }
 
-    /// Reads an entry back.
+    /// Parses the output of `encode`.
     ///
     /// # Errors
-    /// The decoder's own error; the caller decides what a poison entry means.
+    /// Fails if the bytes are malformed. The caller decides how to handle an unreadable entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::from_bytes(bytes)
     }
 
-    /// The command inside.
+    /// Decodes the command in `body`.
     ///
     /// # Errors
-    /// The decoder's own error.
+    /// Fails if the body is malformed.
     pub fn command(&self) -> Result<StateCommand, postcard::Error> {
         if !cbor_codec::is_used_at(self.version.into()) {
             return legacy::command::decode(&self.body);

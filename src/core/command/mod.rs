@@ -1,7 +1,8 @@
-//! What can be asked of the replicated state: one closed enum, the only way to change it.
+//! The commands of the replicated state machine, which are the only way to change its state.
 //!
-//! A command names what it saw (a revision, a renewal number, an epoch), so that `apply` can judge
-//! it from the log alone. None carries a local clock; wall time is for people.
+//! A command includes the state that its proposer saw (a revision, a renewal number or an epoch),
+//! so that `apply` can validate it from the Raft log alone. No command carries a reading of a local
+//! monotonic clock.
 
 mod alert;
 mod approval;
@@ -40,7 +41,7 @@ use crate::state::version::{
     DISASTER_RECOVERY_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL, VERIFY_LEVEL,
 };
 
-/// A condition on the row a command changes.
+/// A compare-and-set precondition on the row that a command changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Expect {
     /// Any state will do.
@@ -50,7 +51,7 @@ pub enum Expect {
     /// The row must not exist.
     #[n(1)]
     Absent,
-    /// The row must exist and was last changed by this revision.
+    /// The row must exist, and must have been last changed at this revision.
     #[n(2)]
     Revision(#[n(0)] Revision),
 }
@@ -58,22 +59,22 @@ pub enum Expect {
 /// Everything that can change the state, with one variant for each family of commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum StateCommand {
-    /// The cluster row, the members, and records that no table holds.
+    /// Changes cluster-wide settings or the coordinators' records, or adds an audit record.
     #[n(0)]
     Cluster(#[n(0)] ClusterCommand),
     /// Sessions, and through them the leases that they hold.
     #[n(1)]
     Session(#[n(0)] SessionCommand),
-    /// One election.
+    /// Changes one leader election among clients.
     #[n(2)]
     Election(#[n(0)] ElectionName, #[n(1)] ElectionCommand),
-    /// The declaration of a service, which names the service itself.
+    /// Declares or changes a service. The service's name is part of the declaration.
     #[n(3)]
     Spec(#[n(0)] SpecCommand),
-    /// A declared service, apart from its role.
+    /// Changes a declared service in ways other than its instances' roles.
     #[n(4)]
     Service(#[n(0)] ServiceName, #[n(1)] ServiceCommand),
-    /// The role of one service (protocol.md B, D, G, H).
+    /// Changes which instance is primary, or takes a step in a failover or switchover.
     #[n(5)]
     Role(#[n(0)] ServiceName, #[n(1)] RoleCommand),
     /// A restart, reload or reinit of the instances of one service.
@@ -82,13 +83,12 @@ pub enum StateCommand {
     /// Evacuations and failbacks.
     #[n(7)]
     Move(#[n(0)] MoveCommand),
-    /// Freezes, times of maintenance and scheduled switchovers.
+    /// Freeze windows, maintenance windows and scheduled switchovers.
     #[n(8)]
     Window(#[n(0)] WindowCommand),
-    /// Drills.
     #[n(9)]
     Drill(#[n(0)] DrillCommand),
-    /// A pair of sites.
+    /// Changes an active-active pair.
     #[n(10)]
     Pair(#[n(0)] ServiceName, #[n(1)] Box<PairChange>),
     /// A restore or an upgrade of a service.
@@ -97,7 +97,7 @@ pub enum StateCommand {
     /// An approval request of any kind.
     #[n(12)]
     Approval(#[n(0)] ServiceName, #[n(1)] ApprovalCommand),
-    /// The verification of a service or a pair.
+    /// The data verification of a service or an active-active pair.
     #[n(13)]
     Verify(#[n(0)] ServiceName, #[n(1)] VerifyCommand),
     /// Alerts, and the outbox of their notifications.
@@ -106,19 +106,21 @@ pub enum StateCommand {
 }
 
 impl StateCommand {
-    /// The entry for a batch of renewals in a cluster at this feature level: reports travel only where
-    /// every member can read them.
+    /// Builds the command for a batch of renewals. The primaries' reports are included only as far
+    /// as every coordinator can read them at `feature_level`.
     pub fn renew(batch: &[RenewalWithReport], feature_level: u32) -> Self {
         let (renewals, mut reports) = RenewalWithReport::split(batch);
         if feature_level < RENEWAL_REPORTS_LEVEL {
             reports.clear();
         }
-        // Without its promises, a report would say that the primary ends with its lease (K7).
+        // Drop the whole report, because without its promises it would wrongly imply that the
+        // primary stops when its lease expires (witness confirmation rule, K7).
         reports.retain(|(_, report)| {
             report.promises.is_none() || feature_level >= DISASTER_RECOVERY_LEVEL
         });
         for (_, report) in &mut reports {
-            // A weak fencer keeps no hold limit (K5).
+            // A fencer that is not guaranteed to kill PostgreSQL cannot enforce the failsafe time
+            // limit (K5).
             if feature_level < REGIONS_LEVEL || report.armed == FencerGuarantee::Weak {
                 report.hold_limit_ms = 0;
             }
@@ -126,8 +128,8 @@ impl StateCommand {
         Self::Session(SessionCommand::Renew { renewals, reports })
     }
 
-    /// The feature level that every member must have before this command may be in the log. Each family
-    /// names the level of each command, and has no default.
+    /// Returns the feature level that the cluster must have before this command may enter the Raft
+    /// log. Each family of commands lists every command explicitly, without a default.
     pub fn level(&self) -> u16 {
         let level = match self {
             Self::Cluster(command) => command.level(),
@@ -149,7 +151,7 @@ impl StateCommand {
         u16::try_from(level).expect("feature levels are small")
     }
 
-    /// The name of the attempt in the audit record of a refusal.
+    /// Returns the action name for the audit record that is written if the command is refused.
     pub(crate) fn audit_action(&self) -> &'static str {
         match self {
             Self::Cluster(command) => command.audit_action(),
@@ -170,7 +172,7 @@ impl StateCommand {
         }
     }
 
-    /// What this command may touch.
+    /// Returns the part of the state that this command may change.
     pub fn scope(&self) -> EntryScope {
         match self {
             Self::Spec(command) => EntryScope::Service(command.spec().name.clone()),

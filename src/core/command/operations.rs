@@ -1,4 +1,5 @@
-//! Commands of the long operations other than role changes, and of the windows that hold them back.
+//! Commands for long-running operations other than role changes (maintenance, evacuations and
+//! drills), and for the windows that schedule or block them.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ use crate::state::windows::{WindowKind, WindowSpec};
 /// A restart, reload or reinit of the instances of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MaintenanceCommand {
-    /// Operators ask for work on instances; on none: on all.
+    /// An operator starts maintenance on the given instances, or on all instances if the set is
+    /// empty.
     #[n(0)]
     Begin {
         #[n(0)]
@@ -30,7 +32,8 @@ pub enum MaintenanceCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// The leader saw that instances are done with it, or another turn begins.
+    /// The Raft leader records that instances have finished the maintenance, or that the next turn
+    /// begins.
     #[n(1)]
     Advance {
         #[n(0)]
@@ -40,7 +43,7 @@ pub enum MaintenanceCommand {
         #[n(2)]
         turn: RestartTurn,
     },
-    /// Work is given up.
+    /// Aborts the maintenance.
     #[n(2)]
     End {
         #[n(0)]
@@ -48,7 +51,7 @@ pub enum MaintenanceCommand {
         #[n(1)]
         reason: Reason,
     },
-    /// As `Begin`, and the operator overrides the stop check.
+    /// Like `Begin`, but the operator overrides the check that an instance can safely be stopped.
     #[n(3)]
     Force {
         #[n(0)]
@@ -58,7 +61,8 @@ pub enum MaintenanceCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// The leader asks for a permit. It has seen these standbys stream under the epoch `seen`.
+    /// The Raft leader requests a permit to disrupt `instance`. It has seen the standbys in
+    /// `streaming` replicate under the epoch `seen`.
     #[n(4)]
     Permit {
         #[n(0)]
@@ -70,7 +74,8 @@ pub enum MaintenanceCommand {
         #[n(3)]
         streaming: BTreeSet<InstanceName>,
     },
-    /// The leader ends a permit; without a reason if its disruption is over.
+    /// The Raft leader ends a disruption permit. `why` is empty if the disruption finished
+    /// normally.
     #[n(5)]
     Revoke {
         #[n(0)]
@@ -78,7 +83,7 @@ pub enum MaintenanceCommand {
         #[n(1)]
         why: Reason,
     },
-    /// The leader records the obstacle of the work; without a reason if it is gone.
+    /// The Raft leader records what blocks the maintenance. `why` is empty once nothing blocks it.
     #[n(6)]
     Hold {
         #[n(0)]
@@ -109,7 +114,8 @@ impl MaintenanceCommand {
     }
 }
 
-/// Evacuations and failbacks.
+/// A command for a move, which is an evacuation of primaries from a zone or region, or their
+/// failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MoveCommand {
     /// Begins an evacuation or a failback, or another round of it.
@@ -118,7 +124,7 @@ pub enum MoveCommand {
         #[n(0)]
         wish: Box<MoveRequest>,
     },
-    /// The leader begins the role change of one service of a move.
+    /// The Raft leader begins the role change of one service in an evacuation or failback.
     #[n(1)]
     Step {
         #[n(0)]
@@ -132,7 +138,7 @@ pub enum MoveCommand {
         #[n(4)]
         forced: bool,
     },
-    /// Ends a round of a move, gives the move up, or leaves a service out.
+    /// Ends a round of an evacuation or failback, aborts it, or skips one of its services.
     #[n(2)]
     Steer {
         #[n(0)]
@@ -160,16 +166,16 @@ impl MoveCommand {
     }
 }
 
-/// Freezes, times of maintenance and scheduled switchovers.
+/// A command for a freeze window, a maintenance window or a scheduled switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum WindowCommand {
-    /// Adds a freeze, a time of maintenance or a scheduled switchover.
+    /// Adds a freeze window, a maintenance window or a scheduled switchover.
     #[n(0)]
     Add {
         #[n(0)]
         spec: Box<WindowSpec>,
     },
-    /// Ends a window before its time.
+    /// Ends a window early.
     #[n(1)]
     End {
         #[n(0)]
@@ -208,10 +214,10 @@ impl WindowCommand {
     }
 }
 
-/// Drills.
+/// A command that starts, advances or aborts a failover drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DrillCommand {
-    /// Asks for a drill.
+    /// Requests a drill.
     #[n(0)]
     Begin {
         #[n(0)]
@@ -221,7 +227,7 @@ pub enum DrillCommand {
         #[n(2)]
         waits: bool,
     },
-    /// The leader takes a drill further; `seen` is the drill's last change.
+    /// The Raft leader advances a drill. `seen` is the revision of the drill's last change.
     #[n(1)]
     Advance {
         #[n(0)]
@@ -231,7 +237,7 @@ pub enum DrillCommand {
         #[n(2)]
         turn: drills::DrillTransition,
     },
-    /// The probe of a drill reports its figures.
+    /// The drill's test client (the probe) reports its measurements.
     #[n(2)]
     Measure {
         #[n(0)]
@@ -241,7 +247,8 @@ pub enum DrillCommand {
         #[n(2)]
         measured: Box<DrillMeasurements>,
     },
-    /// An operator ends a drill; with `stays` the primary does not go home.
+    /// An operator aborts a drill. If `stays` is true, the service does not switch back to its
+    /// original primary.
     #[n(3)]
     Abort {
         #[n(0)]

@@ -1,4 +1,5 @@
-//! Commands about the role of one service. `state::role` judges them.
+//! Commands that decide which instance of a service is primary: agent starts, the steps of
+//! failovers and switchovers, and approvals. `state::role` validates and applies them.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +21,11 @@ use crate::state::version::{
     ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL,
 };
 
-/// The role of one service (protocol.md B, D, G, H).
+/// A command that changes the role state of one service (sections B, D, G and H of protocol.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RoleCommand {
-    /// A start of an instance's agent, or a new session of the same start (B, E2). An agent of an older
-    /// release states no feature `level`.
+    /// Validates a start of an instance's agent, or opens a new session for an agent that is
+    /// already running. Agents of older releases send no feature `level`.
     #[n(0)]
     AcceptStart {
         #[n(0)]
@@ -34,13 +35,14 @@ pub enum RoleCommand {
         #[n(2)]
         level: Option<u32>,
     },
-    /// The first grant of a service (G): to an instance that reported, when all have.
+    /// Chooses the first primary of a service, once all instances have reported.
     #[n(1)]
     GrantFirst {
         #[n(0)]
         candidate: InstanceName,
     },
-    /// Announces a switchover: the primary goes on and prepares for it. Its fence comes when it has.
+    /// Announces a switchover. The primary keeps serving while it prepares, and is fenced only
+    /// afterwards.
     #[n(2)]
     PlanSwitchover {
         #[n(0)]
@@ -50,8 +52,8 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// Announces a failover that may need people. Its fence comes with the proofs in reach, or with an
-    /// approval.
+    /// Announces a failover that may need approval. The old primary is fenced only once the
+    /// required proofs are obtainable or the failover is approved.
     #[n(3)]
     PlanFailover {
         #[n(0)]
@@ -63,7 +65,7 @@ pub enum RoleCommand {
         #[n(3)]
         reason: Reason,
     },
-    /// Announces a role change for a region. `kind` names the best instance there.
+    /// Announces a role change to a region. `kind` contains the best instance in that region.
     #[n(4)]
     PlanToRegion {
         #[n(0)]
@@ -75,7 +77,7 @@ pub enum RoleCommand {
         #[n(3)]
         reason: Reason,
     },
-    /// The leader would fail over, and asks people because of a freeze.
+    /// The Raft leader requests approval for a failover that a freeze window blocks.
     #[n(5)]
     HoldBack {
         #[n(0)]
@@ -89,13 +91,14 @@ pub enum RoleCommand {
         #[n(4)]
         reason: Reason,
     },
-    /// Takes the primary out of the routes before the fence of an announced switchover (S8).
+    /// Removes the primary from the routes before an announced switchover fences it (route
+    /// freshness rule, S8).
     #[n(6)]
     CloseRoutes {
         #[n(0)]
         operation: Revision,
     },
-    /// Opens a role change (D): from here on the holder is fenced.
+    /// Begins a role change by starting to fence the current primary.
     #[n(7)]
     OpenFence {
         #[n(0)]
@@ -105,13 +108,13 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// A switchover's standbys are detached, once the holder has resigned.
+    /// Detaches the standbys in a switchover, once the old primary has stepped down.
     #[n(8)]
     CutStandbys {
         #[n(0)]
         fence: Revision,
     },
-    /// A failover takes over the switchover that is open.
+    /// Turns the running switchover into a failover.
     #[n(9)]
     TakeOverFence {
         #[n(0)]
@@ -121,7 +124,8 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// What an instance has proved, from its agent. A primary may know when its last process had `stopped`.
+    /// Records an instance's fence acknowledgement. For a primary, `stopped` is the time at which
+    /// its last process ended, if known.
     #[n(10)]
     RecordReceipt {
         #[n(0)]
@@ -129,7 +133,8 @@ pub enum RoleCommand {
         #[n(1)]
         stopped: Option<StopInstant>,
     },
-    /// A recruit fetches from another one of the same fence.
+    /// Instructs a detached standby to fetch missing WAL from another standby that detached for the
+    /// same fence.
     #[n(11)]
     OrderFetch {
         #[n(0)]
@@ -139,8 +144,9 @@ pub enum RoleCommand {
         #[n(2)]
         from: InstanceName,
     },
-    /// The leader waited for the hold limit after this renewal (K6), or for a ttl after the last flush of a
-    /// witness (K8).
+    /// Records that the primary's failsafe mode must have ended. The Raft leader has waited for the
+    /// failsafe time limit after the renewal `last` (failsafe expiry rule, K6), or for a TTL after
+    /// a witness's last flush (witness fencing rule, K8).
     #[n(12)]
     LapseHold {
         #[n(0)]
@@ -150,7 +156,8 @@ pub enum RoleCommand {
         #[n(2)]
         limit_ms: u64,
     },
-    /// The leader is about to run the hook that switches the old primary's host off (D14).
+    /// The Raft leader is about to run the hook that powers off the old primary's host (verified
+    /// fence hook rule, D14).
     #[n(13)]
     BeginHook {
         #[n(0)]
@@ -158,7 +165,7 @@ pub enum RoleCommand {
         #[n(1)]
         timeout_ms: u64,
     },
-    /// That hook has ended, or its time is over.
+    /// The hook that powers off the old primary's host has finished or timed out.
     #[n(14)]
     EndHook {
         #[n(0)]
@@ -168,7 +175,9 @@ pub enum RoleCommand {
         #[n(2)]
         detail: String,
     },
-    /// The next epoch (D): refused unless OUT, COMPLETE and FREE are in the log.
+    /// Makes the candidate primary under a new epoch. Refused unless the Raft log proves that the
+    /// old primary is fenced (fencing proof, D2), that the candidate has the required commits
+    /// (candidate completeness, D3) and that it is eligible (candidate eligibility, D4).
     #[n(15)]
     GrantRole {
         #[n(0)]
@@ -180,7 +189,7 @@ pub enum RoleCommand {
         #[n(3)]
         approval: Option<Revision>,
     },
-    /// Gives a role change up before its grant.
+    /// Aborts a role change before a new primary is granted.
     #[n(16)]
     CloseFence {
         #[n(0)]
@@ -188,7 +197,8 @@ pub enum RoleCommand {
         #[n(1)]
         reason: Reason,
     },
-    /// The sync set changes under one holder; `seen` is the revision of the set before.
+    /// Changes the set of synchronous standbys under the current primary. `seen` is the revision of
+    /// the previous set.
     #[n(17)]
     ChangeSet {
         #[n(0)]
@@ -198,8 +208,9 @@ pub enum RoleCommand {
         #[n(2)]
         k: u32,
     },
-    /// The holder saw a transaction, begun after the names of this set were in force, return under
-    /// it: what went before is covered (D).
+    /// The primary confirms that a transaction that began under this set of synchronous standbys
+    /// has committed, so all earlier commits are replicated to that set (sync set coverage rule,
+    /// D6).
     #[n(18)]
     ConfirmCovered {
         #[n(0)]
@@ -207,7 +218,7 @@ pub enum RoleCommand {
         #[n(1)]
         set: Revision,
     },
-    /// The candidate is primary: verified by a canary.
+    /// Records that the candidate has been promoted, as verified by a test commit.
     #[n(19)]
     RecordPromotion {
         #[n(0)]
@@ -225,7 +236,7 @@ pub enum RoleCommand {
         #[n(1)]
         phase: RoleChangePhase,
     },
-    /// Asks people.
+    /// Opens an approval request for promoting `candidate`.
     #[n(21)]
     OpenApproval {
         #[n(0)]
@@ -239,7 +250,7 @@ pub enum RoleCommand {
         #[n(4)]
         question: Reason,
     },
-    /// People answer.
+    /// Approves or denies an approval request.
     #[n(22)]
     AnswerApproval {
         #[n(0)]
@@ -249,7 +260,8 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// Asks people about an operation, before its fence or under it.
+    /// Opens an approval request for an operation, either before or while the old primary is
+    /// fenced.
     #[n(23)]
     #[serde(rename = "AskPeople")]
     RequestApproval {
@@ -258,7 +270,7 @@ pub enum RoleCommand {
         #[n(1)]
         question: Box<ApprovalProposal>,
     },
-    /// One person's answer to a question.
+    /// Records one approver's vote on an approval request.
     #[n(24)]
     CastVote {
         #[n(0)]
@@ -268,7 +280,8 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// People keep Regent's hands off a service, or no longer (E5).
+    /// An operator pauses or resumes Regent's automatic management of a service (maintenance pause
+    /// rule, E5).
     #[n(25)]
     SetPause {
         #[n(0)]
@@ -276,8 +289,8 @@ pub enum RoleCommand {
         #[n(1)]
         reason: Reason,
     },
-    /// Operators say that the host of an instance is lost for good, and that another one takes its
-    /// place (B3).
+    /// An operator declares that an instance's host is permanently lost and that a new host
+    /// replaces it (host replacement rule, B3a).
     #[n(26)]
     ReplaceInstance {
         #[n(0)]
@@ -285,8 +298,9 @@ pub enum RoleCommand {
         #[n(1)]
         reason: Reason,
     },
-    /// The leader would fail over, and requests approval because the policy says so (H9). The WAL of the
-    /// candidate reaches to `holds`, and the failover will rest on `proofs`.
+    /// The Raft leader requests approval for an automatic failover, because the policy requires it
+    /// (automatic failover approval rule, H9). `holds` is the end of the candidate's WAL, and
+    /// `proofs` describes the proofs on which the failover will rely.
     #[n(27)]
     #[serde(skip)]
     AskFirst {
@@ -302,18 +316,20 @@ pub enum RoleCommand {
         seen: Epoch,
         #[n(5)]
         reason: Reason,
-        /// Why the loss needs approval although the primary still runs (H11). `None`: only the policy asks.
+        /// Why the data loss needs approval while the primary is still running (stalled primary
+        /// rule, H11). `None` if only the policy requires the approval.
         #[n(6)]
         excess: Option<Reason>,
     },
-    /// A step of the takeover from an outside primary (O).
+    /// A step of the takeover from an external primary.
     #[n(28)]
     #[serde(skip)]
     TakeOver {
         #[n(0)]
         step: Box<TakeoverStep>,
     },
-    /// The holder names the history that its promotion has begun, before it lets clients in (N6).
+    /// The new primary records the replication history that its promotion began, before it admits
+    /// clients (new replication history rule, N6).
     #[n(29)]
     #[serde(skip)]
     RecordHistory {
@@ -322,7 +338,8 @@ pub enum RoleCommand {
         #[n(1)]
         history: HistoryName,
     },
-    /// The leader names the relay of each region, for one epoch (D20).
+    /// The Raft leader chooses, for one epoch, the standby from which the other standbys in each
+    /// region stream (cascading replication rule, D20).
     #[n(30)]
     #[serde(skip)]
     ChooseRelays {
@@ -333,15 +350,16 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
-    /// The leader opens a fence although the service has no holder, because its former primary does not
-    /// report (G1).
+    /// The Raft leader opens a fence although the Raft log records no primary, because the
+    /// service's former primary does not report (missing former primary rule, G1).
     #[n(31)]
     #[serde(skip)]
     FenceFormer {
         #[n(0)]
         reason: Reason,
     },
-    /// Under such a fence, the leader has waited for `waited_ms` since these standbys detached (G2).
+    /// While fencing a missing former primary, the Raft leader records that it has waited
+    /// `waited_ms` since these standbys detached (post-restore fencing wait, G2).
     #[n(32)]
     #[serde(skip)]
     OutwaitFormer {
@@ -352,14 +370,16 @@ pub enum RoleCommand {
         #[n(2)]
         waited_ms: u64,
     },
-    /// The archive has this timeline, so no later grant may use its number or a lower one (D9).
+    /// Records that the WAL archive contains this timeline, so no later promotion may use its
+    /// number or a lower one (unique timeline rule, D9).
     #[n(34)]
     #[serde(skip)]
     SkipTimeline {
         #[n(0)]
         timeline: u32,
     },
-    /// Whether all commits of the primary of this epoch wait for its sync set, as its agent reports.
+    /// Records whether all commits of this epoch's primary wait for its synchronous standbys, as
+    /// its agent reports.
     #[n(35)]
     #[serde(skip)]
     RecordProtection {

@@ -1,4 +1,5 @@
-//! Commands about the declaration of a service.
+//! Commands that declare or delete a service, or change its records other than the roles of its
+//! instances.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -14,10 +15,11 @@ use crate::state::version::{
     MAINTENANCE_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL, USER_NAME_MAPS_LEVEL,
 };
 
-/// The declaration of a service, which names the service itself.
+/// A command that carries a service's declaration, which includes the service's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SpecCommand {
-    /// Declares or changes a service. Without `settings`, the settings of its servers stay.
+    /// Declares or changes a service. If `settings` is `None`, the server settings remain
+    /// unchanged.
     #[n(0)]
     Put {
         #[n(0)]
@@ -27,7 +29,8 @@ pub enum SpecCommand {
         #[n(2)]
         expect: Expect,
     },
-    /// An approver allows the policy of this declaration, which is weaker than the one in force (H5).
+    /// An approver allows this declaration's policy, which is weaker than the current one (guarded
+    /// declaration change rule, H5).
     #[n(1)]
     AllowPolicy {
         #[n(0)]
@@ -35,7 +38,8 @@ pub enum SpecCommand {
         #[n(1)]
         reason: Reason,
     },
-    /// An approver allows this declaration with these settings (H5).
+    /// An approver allows this declaration with these settings (guarded declaration change rule,
+    /// H5).
     #[n(2)]
     Allow {
         #[n(0)]
@@ -83,7 +87,7 @@ impl SpecCommand {
     }
 }
 
-/// A declared service, apart from its role.
+/// A command on a declared service that does not change the roles of its instances.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ServiceCommand {
     /// Removes a service.
@@ -92,7 +96,7 @@ pub enum ServiceCommand {
         #[n(0)]
         expect: Expect,
     },
-    /// A human looked at a quarantined service and lets it go on.
+    /// An operator releases a service from quarantine after inspecting it.
     #[n(1)]
     ReleaseQuarantine {
         #[n(0)]
@@ -108,13 +112,13 @@ pub enum ServiceCommand {
         #[n(2)]
         seen: Epoch,
     },
-    /// The leader records a time without writes that is over.
+    /// The Raft leader records a write outage that has ended.
     #[n(3)]
     RecordOutage {
         #[n(0)]
         outage: Box<Outage>,
     },
-    /// The leader watches the service for outages from now on.
+    /// The Raft leader records that outages of the service are tracked from now on.
     #[n(4)]
     BeginRecord,
     /// The leader records the transactions that a rewind has discarded.
@@ -123,7 +127,8 @@ pub enum ServiceCommand {
         #[n(0)]
         loss: Box<MeasuredLoss>,
     },
-    /// An operator or the leader ends what a failover has left open. Without `operation`: each failover.
+    /// An operator or the Raft leader closes the problems that a failover has left open. If
+    /// `operation` is `None`, this applies to all failovers.
     #[n(6)]
     Acknowledge {
         #[n(0)]

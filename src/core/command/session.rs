@@ -1,4 +1,5 @@
-//! Commands about sessions, and the batches in which renewals travel.
+//! Commands that open, renew and end client sessions, which hold the leases. Renewals are committed
+//! in batches, with one Raft log entry per tick.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,7 @@ use crate::state::version::{
     DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL,
 };
 
-/// Sessions, and through them the leases that they hold.
+/// A command that opens, renews or ends sessions, and with them the leases that they hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SessionCommand {
     /// Opens a session; its id is this entry's revision.
@@ -26,8 +27,8 @@ pub enum SessionCommand {
         #[n(4)]
         label: String,
     },
-    /// Extends sessions; one entry per tick for all that renewed (C4). A renewal of the lease of a role has
-    /// a report, which names the place of that renewal.
+    /// Extends all sessions that were renewed during one commit tick. A primary's renewal comes
+    /// with a report, which refers to the renewal by its index in `renewals`.
     #[n(1)]
     Renew {
         #[n(0)]
@@ -35,7 +36,7 @@ pub enum SessionCommand {
         #[n(1)]
         reports: IndexedReports,
     },
-    /// The client ends its session; its leases go to the next at once.
+    /// The client ends its session, and its leases immediately pass to the next candidates.
     #[n(2)]
     Close {
         #[n(0)]
@@ -43,14 +44,16 @@ pub enum SessionCommand {
         #[n(1)]
         nonce: Nonce,
     },
-    /// The leader saw these sessions lapse; each names the renewal it saw (C4).
+    /// The Raft leader expires these sessions. Each item includes the last renewal that the leader
+    /// saw, so a renewal that commits first wins (logged lease expiry rule, C4).
     #[n(3)]
     Expire {
         #[n(0)]
         lapsed: Vec<ExpiredSession>,
     },
-    /// The leader saw these grants unused for the grant timeout (C8); ends their sessions, unless
-    /// they confirmed another grant that is in force.
+    /// The Raft leader ends the sessions that did not confirm these grants in time (grant
+    /// confirmation rule, C8). A session survives if it has confirmed another grant that is still
+    /// valid.
     #[n(4)]
     ExpireGrants {
         #[n(0)]
@@ -87,44 +90,46 @@ impl SessionCommand {
     }
 }
 
-/// One session's renewal (C4).
+/// A request to extend one session and its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Renewal {
-    /// Which session.
     #[n(0)]
     pub session: SessionId,
-    /// Which start of the client; another one is refused.
+    /// Identifies the run of the client process. A renewal from any other run is refused.
     #[n(1)]
     pub nonce: Nonce,
-    /// Rises by at least one each time it is sent anew.
+    /// The renewal's sequence number, which increases by at least one with each new renewal.
     #[n(2)]
     pub number: RenewalNumber,
     /// The newest number whose acknowledgement the client has seen.
     #[n(3)]
     pub acked: RenewalNumber,
-    /// The highest grant (revision of its epoch) the client knows it holds; a lease is confirmed
-    /// when a renewal, or a proclamation under its epoch, names its grant or a later one (C8).
+    /// The revision of the highest grant that the client knows it holds. A lease is confirmed when
+    /// a renewal, or a value published under its epoch, refers to its grant or a later one (grant
+    /// confirmation rule, C8).
     #[n(4)]
     pub known_grant: Revision,
 }
 
-/// A renewal on its way to the log, with what it says of the role that its session holds.
+/// A renewal on its way to the Raft log, together with the primary's report if the session holds a
+/// primary's lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewalWithReport {
-    /// As every session sends it.
     pub renewal: Renewal,
-    /// Of the holder of a role. Boxed: a batch holds thousands that have none.
+    /// Present only for a primary's lease. It is boxed because a batch contains thousands of
+    /// renewals without a report.
     pub report: Option<Box<HolderReport>>,
 }
 
-/// Reports beside renewals, each with the place of its renewal; places rise.
+/// The reports of a renewal batch, each with the index of its renewal, in ascending order.
 pub type IndexedReports = Vec<(u32, HolderReport)>;
 
-/// The promises of such reports, which their positional form lacks.
+/// The promises in the reports of a renewal batch, each with the index of its renewal. They are
+/// sent separately, because the positional encoding of a report omits them.
 pub type IndexedPromises = Vec<(u32, WitnessPromises)>;
 
 impl RenewalWithReport {
-    /// The promises of a batch.
+    /// Extracts the promises from the reports of a batch.
     pub fn promises(batch: &[Self]) -> IndexedPromises {
         let of = |(full, place): (&Self, u32)| {
             Some((place, full.report.as_ref()?.promises.as_deref()?.clone()))
@@ -132,7 +137,7 @@ impl RenewalWithReport {
         batch.iter().zip(0u32..).filter_map(of).collect()
     }
 
-    /// Puts them back.
+    /// Puts separately transmitted promises back into the reports of a batch.
     pub fn add_promises(batch: &mut [Self], promises: IndexedPromises) {
         for (place, promises) in promises {
             if let Some(report) = batch.get_mut(place as usize).and_then(|it| it.report.as_mut()) {
@@ -141,14 +146,14 @@ impl RenewalWithReport {
         }
     }
 
-    /// The two lists that a batch travels as.
+    /// Splits a batch into the two lists in which it is transmitted.
     pub fn split(batch: &[Self]) -> (Vec<Renewal>, IndexedReports) {
         let report = |(full, place): (&Self, u32)| Some((place, full.report.as_deref()?.clone()));
         let reports = batch.iter().zip(0u32..).filter_map(report).collect();
         (batch.iter().map(|full| full.renewal).collect(), reports)
     }
 
-    /// The batch of two lists; a report of a place that is not there is dropped.
+    /// Rebuilds a batch from its two lists. A report whose index has no renewal is dropped.
     pub fn join(renewals: Vec<Renewal>, reports: IndexedReports) -> Vec<Self> {
         let mut batch: Vec<Self> = renewals.into_iter().map(Self::from).collect();
         for (place, report) in reports {
@@ -166,24 +171,25 @@ impl From<Renewal> for RenewalWithReport {
     }
 }
 
-/// A session the leader believes lapsed, and the renewal it saw last.
+/// A session that the Raft leader considers expired, with the last renewal that the leader saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ExpiredSession {
-    /// Which session.
     #[n(0)]
     pub session: SessionId,
-    /// Compare-and-set: a renewal committed first wins.
+    /// The last renewal that the leader saw. If a newer renewal commits first, the session does not
+    /// expire.
     #[n(1)]
     pub seen: RenewalNumber,
 }
 
-/// A grant the leader believes was never acted on.
+/// An election lease that, as far as the Raft leader knows, was granted but never confirmed by its
+/// holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct UnusedGrant {
-    /// Which election.
     #[n(0)]
     pub election: ElectionName,
-    /// Its epoch; compare-and-set together with "not confirmed".
+    /// The epoch of the grant. The grant expires only if this epoch is still current and
+    /// unconfirmed.
     #[n(1)]
     pub epoch: Epoch,
 }

@@ -1,4 +1,5 @@
-//! The numbers and sizes under which commands are in old logs.
+//! Tests that commands keep the variant numbers and encoded sizes that they have in existing Raft
+//! logs.
 
 use super::*;
 use crate::authz::Principal;

@@ -1,4 +1,4 @@
-//! Commands of a verification.
+//! Commands for a verification, which compares the data of a service's instances.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -7,10 +7,10 @@ use crate::id::Revision;
 use crate::reason::Reason;
 use crate::verify::{VerifyEffort, VerifyProgress};
 
-/// The verification of one service or pair.
+/// A command for the data verification of one service or active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum VerifyCommand {
-    /// An operator asks for one, or the leader does so by the policy.
+    /// Starts a verification, at an operator's request or on the policy's schedule.
     #[n(0)]
     Begin {
         #[n(0)]
@@ -18,7 +18,7 @@ pub enum VerifyCommand {
         #[n(1)]
         reason: Reason,
     },
-    /// The primary's agent reports how far it is.
+    /// The primary's agent reports the verification's progress or result.
     #[n(1)]
     Report {
         #[n(0)]
@@ -26,7 +26,7 @@ pub enum VerifyCommand {
         #[n(1)]
         headway: Box<VerifyProgress>,
     },
-    /// An operator or the leader aborts it.
+    /// An operator or the Raft leader aborts the verification.
     #[n(2)]
     Abort {
         #[n(0)]

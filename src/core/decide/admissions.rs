@@ -1,6 +1,6 @@
-//! The leader records in the audit chain that an operator has admitted a superuser to a closed primary (S14).
-//!
-//! The agent does not wait for that record: a repair must be possible without nodes.
+//! Adds an audit record when an operator has admitted a superuser to a primary that rejects
+//! clients, as the audit completeness rule (S14) requires. The agent does not wait for that record,
+//! because a repair must be possible while the coordinators are unreachable.
 
 use super::Decision;
 use super::health::ServiceHealth;
@@ -8,12 +8,13 @@ use crate::authz::Permission;
 use crate::command::{ClusterCommand, StateCommand};
 use crate::role::condition::ConditionKind;
 
-/// The reason of each such record.
+/// The reason stored in the audit record of each admission.
 const AUDIT_REASON: &str = "regent agent admit";
-/// Covers the age of a report, and the difference between two leaders' clocks.
+/// Margin for the age of a report and for the clock difference between two Raft leaders, used when
+/// searching for an existing audit record.
 const SLACK_MS: u64 = 15_000;
 
-/// Proposes a record for each reported admission that has none since its beginning.
+/// Proposes an audit record for each reported superuser admission that has not been recorded yet.
 pub(super) fn propose_audit_records(health: &ServiceHealth<'_>, decision: &mut Decision) {
     for instance in health.spec.instances.iter().map(|it| &it.name) {
         let seen = health.fresh_report(instance);

@@ -1,7 +1,8 @@
-//! What the leader does about drills: whether a step may begin, when it is over, and the way home.
+//! The Raft leader's decisions about drills: whether a step may begin, when it has finished, and
+//! when to switch back to the original primary (the drill's `home`).
 //!
-//! It reads all progress from the rows, so a new leader goes on where the last one was. It must never hold up
-//! a failover: an incident ends the drill.
+//! All progress is read from the replicated state, so a new leader continues where the previous one
+//! stopped. A real incident ends the drill, so that a drill never delays a failover.
 
 use std::collections::BTreeMap;
 
@@ -23,24 +24,28 @@ use crate::state::role::announcement;
 use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::time::{ClockReading, Micros, WallMs};
 
-/// A probe reports twice a second. After this long without a report, nothing guards the drill.
+/// A drill is interrupted if its probe sends no report for this long, because its limits can no
+/// longer be checked. A probe normally reports twice a second.
 const PROBE_TIMEOUT: Micros = Micros::from_ms(10_000);
-/// An obstacle counts when it has lasted this long: one late report ends no drill.
+/// How long an obstacle must last before it stops a drill, so that one late report does not.
 const OBSTACLE_GRACE: Micros = Micros::from_ms(3_000);
-/// An agent confirms a fault within this time of its end.
+/// Time after the end of an injected fault within which the agent must confirm it.
 const FAULT_CONFIRM_TIMEOUT_MS: u64 = 15_000;
-/// A step makes the service whole again within this time, and so does the way home.
+/// Time within which the service must recover from a step, or switch back to its original primary.
 const RECOVERY_TIMEOUT_MS: u64 = 900_000;
-/// The probe has this long to count its rows.
+/// Time within which the probe must count its lost rows at the end of a drill.
 const ROW_COUNT_TIMEOUT_MS: u64 = 60_000;
-/// Between two tries of the way home.
+/// Interval between attempts to switch back to the original primary.
 const SWITCHBACK_RETRY_MS: u64 = 30_000;
-/// After a stop, a primary that is at home waits this long for its standbys.
+/// How long a stopped drill waits for the standbys to recover, once the original primary is primary
+/// again.
 const STANDBY_WAIT_MS: u64 = 15_000;
-/// No drill begins if a freeze opens within this time after its stays.
+/// A drill does not start if a freeze window opens within this time after the minimum duration of
+/// its steps.
 const FREEZE_MARGIN_MS: u64 = 120_000;
 
-/// The leader's memory between looks.
+/// Decides the next transition of each drill, and keeps the Raft leader's in-memory state between
+/// passes.
 #[derive(Clone, Debug, Default)]
 pub struct DrillDecider {
     tenure: LeaderTenure,
@@ -49,14 +54,15 @@ pub struct DrillDecider {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct DrillTimers {
-    /// The count of the probe's reports, and when it last rose.
+    /// The number of reports from the probe, and when that number last increased.
     last_report: Option<(u64, ClockReading)>,
-    /// Since when something is in the way.
+    /// When the current obstacle was first seen; `None` if nothing blocks the drill.
     blocked_since: Option<ClockReading>,
 }
 
 impl DrillDecider {
-    /// What to propose now. The caller waits for these proposals before it looks again.
+    /// Returns the commands to propose now. The caller must wait for these proposals before it
+    /// calls again.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let (mut decision, before) = (Decision::default(), std::mem::take(&mut self.open));
         if !self.tenure.is_warmed_up(view) {
@@ -87,7 +93,8 @@ impl DrillDecider {
     }
 }
 
-/// What keeps a drill from continuing. `None`: it is over, or it only follows its plan.
+/// Returns what prevents a drill from continuing, or `None` if the drill has ended or is proceeding
+/// as planned.
 pub fn waiting_for(view: &LeaderView<'_>, id: Revision) -> Option<Reason> {
     let row = view.state.drills().get(&id).filter(|row| !row.plan.is_restore())?;
     let health = ServiceHealth::of(view, &row.plan.service).ok()?;
@@ -112,7 +119,8 @@ fn describe(turn: &DrillTransition) -> String {
     }
 }
 
-/// A drill that has stopped takes back a switchover that has no fence yet, unless that leads home.
+/// Returns the command that cancels a stopped drill's switchover, if fencing has not begun yet. A
+/// switchover back to the original primary is not cancelled.
 fn cancel_pending_switchover(view: &LeaderView<'_>, row: &DrillRow) -> Option<StateCommand> {
     let (service, last) = (&row.plan.service, row.taken.last()?);
     let (fence, _) = announcement::announced_switchover(
@@ -130,7 +138,7 @@ fn cancel_pending_switchover(view: &LeaderView<'_>, row: &DrillRow) -> Option<St
     })
 }
 
-/// One drill at one look.
+/// The inputs for evaluating one drill once.
 struct DrillPass<'l> {
     view: &'l LeaderView<'l>,
     row: &'l DrillRow,
@@ -161,7 +169,7 @@ impl DrillPass<'_> {
         }
     }
 
-    /// Whether the conditions hold that [`Self::turn`] waits for in this stage.
+    /// Checks the conditions that [`Self::turn`] waits for in the current stage.
     fn can_continue(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let can_begin = || self.check_ready(health).and_then(|()| self.can_finish(health));
         match (self.row.stage, self.row.running_step()) {
@@ -172,7 +180,7 @@ impl DrillPass<'_> {
                 let instance = &taken.instance;
                 match taken.step {
                     DrillStep::Stay { .. } => self.check_ready(health),
-                    // The fault that the plan has ordered is no obstacle.
+                    // The planned fault is not an obstacle while it is meant to last.
                     _ if self.age_ms(taken.begun.at) < taken.step.min_duration_ms() => Ok(()),
                     DrillStep::Strike { .. }
                         if health
@@ -195,14 +203,15 @@ impl DrillPass<'_> {
         }
     }
 
-    /// The other drill or the cooldown that must end before this drill starts.
+    /// Returns the other drill or the failover cooldown that must end before this drill starts.
     fn start_blocker(&self, health: &ServiceHealth<'_>) -> Option<Reason> {
         let other = self.view.state.drills().iter().find(|(_, row)| row.is_active());
         let other = other.map(|(id, _)| reason!(drill_runs, id));
         other.or_else(|| flap_control_reason(self.view, &health.spec.name))
     }
 
-    /// Whether a step is over. A standby that returns from a role change lags until it has caught up.
+    /// Checks that the service has recovered from a step. This includes replay lag, because a
+    /// standby lags after a role change until it has caught up.
     fn has_recovered(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         health.check_fully_healthy()?;
         let lag_ms = health.lag_ms();
@@ -217,7 +226,8 @@ impl DrillPass<'_> {
         self.view.wall.0.saturating_sub(at.0)
     }
 
-    /// `turn`, or a stop once its obstacle has lasted.
+    /// Returns the given transition, or a stop once the error that blocks it has lasted for the
+    /// grace period.
     fn stop_if_blocked(
         &mut self,
         turn: Result<Option<DrillTransition>, Reason>,
@@ -255,7 +265,8 @@ impl DrillPass<'_> {
         self.stop_if_blocked(ready)
     }
 
-    /// Whether the service is whole, and people have asked for nothing else.
+    /// Checks that the service is fully healthy, and that no freeze, pause or other operation is in
+    /// progress.
     fn check_ready(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let state = self.view.state;
         health.check_stable()?;
@@ -276,7 +287,8 @@ impl DrillPass<'_> {
         health.check_fully_healthy()
     }
 
-    /// Whether the lag is within its guard, no other service has an incident, and the way home is free.
+    /// Checks that the lag is within its limit, that no service is failing over, and that neither
+    /// an evacuation nor a freeze window would prevent the switchback.
     fn can_finish(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let (state, plan) = (self.view.state, &self.row.plan);
         if health.lag_ms() > plan.guards.lag_ms {
@@ -296,7 +308,8 @@ impl DrillPass<'_> {
         }) {
             return Err(reason!(no_way_home, name));
         }
-        // A fault can take the role to any instance.
+        // An injected fault can make any instance the primary, so check the freeze windows of all
+        // instances.
         let left_ms: u64 =
             plan.steps.iter().skip(self.row.taken.len()).map(DrillStep::min_duration_ms).sum();
         let span = TimeSpan::starting_at(self.view.wall, left_ms + FREEZE_MARGIN_MS);
@@ -334,14 +347,14 @@ impl DrillPass<'_> {
         let can_finish =
             |()| if *step == DrillStep::Home { Ok(()) } else { self.can_finish(health) };
         let turn = self.check_ready(health).and_then(can_finish).map(|()| Some(begin()));
-        // The instances of a lost area start and catch up first.
+        // After a simulated zone or region outage, give its instances time to start and catch up.
         let ended = self.row.taken.last().and_then(|last| last.ended.as_ref());
         let returns = self.row.follows_area_outage()
             && ended.is_some_and(|(it, _)| self.age_ms(it.at) < RECOVERY_TIMEOUT_MS);
         if turn.is_err() && returns && !matches!(step, DrillStep::Stay { .. }) {
             return None;
         }
-        // Some reports may still be from before the end of the last step.
+        // Do not stop the drill yet, because some reports may predate the end of the previous step.
         let is_early = ended.is_some_and(|(it, _)| self.age_ms(it.at) < OBSTACLE_GRACE.as_ms());
         if is_early && matches!(turn, Ok(Some(DrillTransition::Stop(..)))) {
             return None;
@@ -413,7 +426,8 @@ impl DrillPass<'_> {
         }
     }
 
-    /// Whether the newest role change has been in its present phase for longer than a passing obstacle.
+    /// True if the newest role change has been in its current phase for at least the grace period
+    /// for obstacles, or if there is no role change.
     fn is_operation_old(&self, health: &ServiceHealth<'_>) -> bool {
         let newest = self.view.state.operations_of(&health.spec.name).next_back();
         let entered = newest.and_then(|(_, row)| row.history.last());
@@ -424,13 +438,14 @@ impl DrillPass<'_> {
         let ((home, _), last) = (self.row.home.as_ref()?, self.row.taken.last()?);
         let (waited_ms, since_last_ms) =
             (self.age_ms(self.row.since.at), self.age_ms(last.begun.at));
-        // A fault that was ordered just before the stop may still come.
+        // A fault that was requested just before the drill stopped may still be injected.
         let may_strike = matches!(last.step, DrillStep::Strike { .. })
             && since_last_ms < last.step.min_duration_ms() + FAULT_CONFIRM_TIMEOUT_MS
             && health
                 .fresh_report(&last.instance)
                 .is_none_or(|seen| seen.last_injected_fault != last.begun.revision);
-        // Each new primary is closed for a moment. One that stays closed must not keep the service away.
+        // Every new primary briefly rejects clients. One that keeps rejecting them must not prevent
+        // the switchback.
         let is_stuck_away = health.primary != home && self.is_operation_old(health);
         let is_ready = if is_stuck_away { health.can_resign() } else { health.check_stable() };
         let next = is_ready.and_then(|()| {
@@ -450,7 +465,7 @@ impl DrillPass<'_> {
             {
                 return Err(reason!(no_switchover_home, home));
             }
-            // The switchover itself waits for a standby that lags.
+            // Lag is not checked here, because the switchover itself waits for a lagging standby.
             Ok(Some(DrillTransition::Begin {
                 instance: home.clone(),
                 seen: health.role.epoch,
@@ -464,7 +479,9 @@ impl DrillPass<'_> {
     }
 }
 
-/// V4: an area may go if the candidate is ready, and its commits return without that area.
+/// Checks that a drill may simulate the loss of the primary's zone or region, and returns the
+/// forecast. The candidate must be ready, and able to commit without that area; see the lossless
+/// drill rule (V4).
 fn check_area_outage(
     health: &ServiceHealth<'_>,
     extent: OutageExtent,
@@ -499,7 +516,8 @@ fn check_area_outage(
     Ok(format!("{to} becomes primary{asks}, nothing is lost, and {area} stays down"))
 }
 
-/// A step begins only if its forecast needs no person, loses nothing, and leaves a primary that takes writes.
+/// Builds the transition that begins a step. Fails unless the forecast shows that the step needs no
+/// operator, loses no data, and leaves a primary that accepts writes.
 fn begin_step(
     health: &ServiceHealth<'_>,
     step: &DrillStep,
@@ -511,7 +529,7 @@ fn begin_step(
     {
         return Err(why);
     }
-    // No fence hook is counted on: a drill must not switch a host off.
+    // The forecast does not rely on a fence hook, because a drill must not power off a host.
     let foresee = |events: &[ForecastEvent], fates: &[RoleOutcome]| {
         let it = Forecaster::new(health.view, events, &[], None).predict(&health.spec.name);
         if fates.contains(&it.role_outcome) && it.loss == DataLoss::ZERO && it.takes_writes() {
@@ -527,7 +545,7 @@ fn begin_step(
         (DrillStep::Lose { extent, unprotected, .. }, _) => {
             check_area_outage(health, *extent, &at, *unprotected)?
         }
-        // Where each failover asks, the agent starts the server again in its place.
+        // If every failover needs approval, the agent restarts the server in place instead.
         (DrillStep::Strike { fault: DrillFault::Kill, .. }, true) => {
             let asks = health
                 .spec
@@ -551,7 +569,8 @@ fn begin_step(
             &[RoleOutcome::Stays, RoleOutcome::Changes],
         )?,
         (DrillStep::Strike { .. }, false) => {
-            // Its agent gives no receipt while it is cut off, and no order can end that.
+            // While the standby's agent is cut off it cannot acknowledge a fence, and no command
+            // can reach it to end the fault.
             let failure = foresee(
                 &[ForecastEvent::Kill(at), ForecastEvent::Crash(primary.clone())],
                 &[RoleOutcome::Changes],

@@ -1,19 +1,24 @@
-//! C4 and C8: proposes the end of sessions that lapsed and of candidates that never took up what
-//! they were granted; and, in a new life of the cluster, the first grants.
+//! Proposes the expiry of sessions that were not renewed in time, and the revocation of lease
+//! grants that were never confirmed. After a restore of the coordinators, it also proposes when
+//! leases may be granted again.
 //!
-//! It must never propose by hope: only in a term whose first entry this node has applied itself
-//! (before that its state may be old), only by clocks that are of the state's own revision, and
-//! not at all while a majority of the peers contradicts this node's clock (C9). `apply` then still
-//! compares the renewal number that each proposal names (C4): a renewal committed first wins.
+//! An expiry is proposed only if all of these hold:
 //!
-//! The lease of a role is waited for as long as the longest ttl that its holder was ever promised under
-//! this epoch (docs/adr/0010): a later session with a shorter one does not take back what its fencer
-//! was told.
+//! - This coordinator has applied the first entry of its term as Raft leader. Before that, its
+//!   state may be stale.
+//! - The lease timers are at the same revision as the state.
+//! - No majority of the other coordinators disagrees with this coordinator's clock (the clock skew
+//!   rule, C9).
 //!
-//! A candidate that does not confirm its grant (C8) never acted, so no clock is needed to take it
-//! back; the time it gets here is only manners. One that leads other elections on confirmed grants
-//! is left to its ttl: `apply` would refuse, because it ends the whole session
-//! ([`expire_grants`](crate::command::SessionCommand::ExpireGrants) says why).
+//! Each proposal specifies the last renewal seen, so a renewal that commits first wins (the logged
+//! lease expiry rule, C4). A primary's lease expires only after the longest TTL that it had in this
+//! epoch (docs/adr/0010), because a later session with a shorter TTL does not shorten the fencer's
+//! deadline.
+//!
+//! Under the grant confirmation rule (C8), a candidate that has not confirmed its grant has never
+//! acted, so revoking the grant is safe at any time. If the session also holds confirmed leases, it
+//! is left to expire by its TTL. `apply` would refuse the revocation, which ends the whole session;
+//! see [`expire_grants`](crate::command::SessionCommand::ExpireGrants).
 
 use std::collections::BTreeMap;
 
@@ -32,33 +37,38 @@ use crate::state::session::SessionRow;
 use crate::state::version::STANDBY_KEEPALIVE_LEVEL;
 use crate::time::{ClockReading, Micros};
 
-/// Sessions in one entry: with a few leases each this applies in a few milliseconds; the death of
-/// 100,000 clients at once takes a hundred ticks.
+/// Maximum number of sessions that one log entry expires. With a few leases each, the entry applies
+/// in a few milliseconds, and expiring 100,000 clients takes a hundred ticks.
 pub const MAX_LAPSED_PER_ENTRY: usize = 1_000;
-/// Grants in one entry, for the same reason.
+/// Maximum number of unconfirmed grants that one log entry revokes, so that the entry applies
+/// quickly.
 pub const MAX_UNUSED_PER_ENTRY: usize = 1_000;
-/// Unconfirmed grants watched at a time; the others come up when these are done.
+/// Maximum number of unconfirmed grants tracked at a time. Further grants are tracked once these
+/// are resolved.
 const MAX_PENDING: usize = 20_000;
-/// How often the watched grants are looked at: a fraction of the timeout.
+/// Interval between checks of the unconfirmed grants. It is a fraction of the grant timeout.
 const GRANT_CHECK_INTERVAL: Micros = Micros::from_ms(100);
-/// Q8: so many sessions whose end proves nothing expire within [`SPARED_WINDOW`]. Each expiry costs a living
-/// agent a session, a start and its rest, so a leader that hears a fleet late would hear it ever later.
+/// Maximum number of agent sessions that expire per [`EXPIRY_LIMIT_WINDOW`], among those whose
+/// expiry is not needed as a fencing proof; see the coordinator overload protection rule (Q8). Each
+/// expiry makes a live agent open a new session, register again and leave idle polling, which would
+/// slow an overloaded Raft leader further.
 const MAX_NONCRITICAL_EXPIRIES: usize = 30;
 const EXPIRY_LIMIT_WINDOW: Micros = Micros::from_ms(3_000);
-/// Names in one line of the report.
+/// Maximum number of names listed in one line of the report.
 const MAX_LISTED_NAMES: usize = 5;
 
-/// The time for which [`may_rest`] looks ahead.
+/// How far [`can_idle`] looks ahead for a possible expiry, in milliseconds.
 pub const IDLE_HORIZON_MS: u64 = 500;
 const _: () =
     assert!(IDLE_HORIZON_MS <= GRANT_TIMEOUT_MS, "a new grant must not time out during a rest");
 
-/// Whether nothing can become due within [`REST_MS`], unless a session with a shorter ttl is opened.
+/// True if nothing can expire within [`IDLE_HORIZON_MS`], unless a session with a shorter TTL is
+/// opened.
 pub fn can_idle(view: &ExpiryView<'_>, clock: &NodeClock) -> bool {
     refresh_and_can_idle(view, &mut clock.clone())
 }
 
-/// The same without a copy of the clocks, whose queue it brings up to date.
+/// Like `can_idle`, but updates the timer queue of `clock` in place instead of copying it.
 pub fn refresh_and_can_idle(view: &ExpiryView<'_>, clock: &mut NodeClock) -> bool {
     view.skew == SkewVerdict::Agrees
         && view.state.grant_delay_ms() == 0
@@ -66,7 +76,8 @@ pub fn refresh_and_can_idle(view: &ExpiryView<'_>, clock: &mut NodeClock) -> boo
         && !clock.may_have_expiry_by(view.now.plus(Micros::from_ms(IDLE_HORIZON_MS)))
 }
 
-/// Q6: the report of a resting standby keeps its session as a renewal would.
+/// Treats the report of an idle standby as a renewal of its session; see the standby session
+/// keepalive rule (Q6).
 pub fn keep_alive_on_report(
     state: &ReplicatedState,
     clock: &mut NodeClock,
@@ -80,7 +91,8 @@ pub fn keep_alive_on_report(
     }
 }
 
-/// Only renewals keep a session that may act on a grant.
+/// Restarts the expiry timer of a session that has never confirmed a grant. A session that may act
+/// on a grant is kept alive only by real renewals.
 fn keep_session_alive(
     state: &ReplicatedState,
     clock: &mut NodeClock,
@@ -94,39 +106,43 @@ fn keep_session_alive(
     }
 }
 
-/// What the leader sees at one tick.
+/// The inputs of the lease expiry decision at one tick.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpiryView<'a> {
-    /// The state, locked for reading together with the clocks.
+    /// The replicated state, locked for reading together with the lease timers.
     pub state: &'a ReplicatedState,
-    /// The term in which this node leads *and whose first entry it has applied*; `None` otherwise.
+    /// The current term, if this coordinator is the Raft leader and has applied the term's first
+    /// entry; `None` otherwise.
     pub term: Option<u64>,
-    /// What C9 says of this node's clock.
+    /// Whether this coordinator's clock agrees with the others, under the clock skew rule (C9).
     pub skew: SkewVerdict,
-    /// This node's clock.
+    /// The current reading of this coordinator's clock.
     pub now: ClockReading,
 }
 
-/// The leader's memory between ticks.
+/// Decides which sessions and unconfirmed grants expire, and keeps the Raft leader's in-memory
+/// state between ticks.
 #[derive(Clone, Debug, Default)]
 pub struct ExpiryDecider {
     term: Option<u64>,
     abstaining: bool,
-    /// Grants not seen confirmed yet, and when this leader saw them first: a hint that no safety
-    /// rests on. One entry can grant several elections, so the name is part of the key.
+    /// Unconfirmed grants, with the time at which this leader began to wait for each. Safety does
+    /// not depend on these times. The key includes the election's name, because one log entry can
+    /// grant several elections.
     pending: BTreeMap<(Epoch, ElectionName), ClockReading>,
     last_grant_check: Option<ClockReading>,
-    /// The beginning of the window of Q8, and its count.
+    /// Start of the current rate limit window, and the number of noncritical expiries that came due
+    /// in it; see the coordinator overload protection rule (Q8).
     noncritical_expiries: (ClockReading, usize),
 }
 
 impl ExpiryDecider {
-    /// A leader's memory with nothing in it.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An entry was applied. May be called on every node; only a leader keeps what it says.
+    /// Starts to track the grants made by an applied log entry. Any coordinator may call this, but
+    /// it has an effect only on the Raft leader.
     pub fn observe(&mut self, applied: &AppliedEntry, now: ClockReading) {
         if self.term.is_none() {
             return;
@@ -146,7 +162,7 @@ impl ExpiryDecider {
         }
     }
 
-    /// What to propose now. Cheap when nothing is due; to be called once per tick.
+    /// Returns the commands to propose now. Call it once per tick; it is cheap when nothing is due.
     pub fn decide(&mut self, view: &ExpiryView<'_>, clock: &mut NodeClock) -> Decision {
         let mut decision = Decision::default();
         let Some(term) = view.term else {
@@ -163,7 +179,8 @@ impl ExpiryDecider {
             self.term = Some(term);
             self.pending.clear();
             self.last_grant_check = None;
-            // Q6: the reports that have kept these sessions went to another leader.
+            // Restart the timers of sessions kept alive by reports, because those reports went to
+            // the previous leader; see the standby session keepalive rule (Q6).
             let roles = view.state.roles().values().filter(|_| {
                 view.state.feature_level() >= STANDBY_KEEPALIVE_LEVEL
                     && !leaves_out(Mutant::NewTermKeepsSessions)
@@ -205,7 +222,8 @@ impl ExpiryDecider {
         decision
     }
 
-    /// C9.
+    /// Returns true if expiry is suspended because this coordinator's clock disagrees with the
+    /// others; see the clock skew rule (C9). Restarts all lease timers once the clock agrees again.
     fn must_abstain(
         &mut self,
         view: &ExpiryView<'_>,
@@ -224,7 +242,7 @@ impl ExpiryDecider {
             return true;
         }
         if std::mem::take(&mut self.abstaining) {
-            // What was counted with the clock that differed proves nothing.
+            // Time measured with the faulty clock does not prove that any lease has expired.
             clock.restart_timers(view.now);
             decision.explain(
                 false,
@@ -236,7 +254,8 @@ impl ExpiryDecider {
         false
     }
 
-    /// C8.
+    /// Proposes to revoke grants that were not confirmed in time; see the grant confirmation rule
+    /// (C8).
     fn revoke_unconfirmed_grants(&mut self, view: &ExpiryView<'_>, decision: &mut Decision) {
         let state = view.state;
         if self.pending.len() < state.unconfirmed_elections().len() {
@@ -255,7 +274,8 @@ impl ExpiryDecider {
             {
                 return true;
             }
-            // The proposal may be lost, the other leases may be resigned: looked at again later.
+            // Check this grant again later, because the proposal may be lost or the session may
+            // resign its other leases.
             *since = view.now;
             if holds_confirmed_lease(state, session) {
                 decision.explain(
@@ -284,9 +304,10 @@ impl ExpiryDecider {
     }
 }
 
-/// After a restore or a recovery: proposes that elections are granted again once no holder of the
-/// life before can believe in its lease (S5). What it was told last it was told before the new
-/// life began, and so before this leader's first look.
+/// After a restore or recovery of the coordinators, proposes to resume granting leases once all
+/// earlier leases must have expired; see the lease exclusivity rule (S5). The wait can start at
+/// this leader's first check, because every earlier lease was last renewed before the new cluster
+/// incarnation began.
 fn resume_grants_when_safe(view: &ExpiryView<'_>, clock: &mut NodeClock, decision: &mut Decision) {
     let (held_ms, incarnation) = (view.state.grant_delay_ms(), view.state.incarnation());
     if held_ms == 0 {
@@ -312,7 +333,8 @@ fn resume_grants_when_safe(view: &ExpiryView<'_>, clock: &mut NodeClock, decisio
     }
 }
 
-/// Whether this is the session of an agent, and no role change can come to wait for its end.
+/// True if the session belongs to an agent, and no role change could need its expiry as a fencing
+/// proof.
 fn is_expiry_noncritical(state: &ReplicatedState, session: SessionId) -> bool {
     let of = state.sessions().get(&session).and_then(|row| row.owner.instance());
     let rows = of.and_then(|(name, _)| state.services().get(&name).zip(state.roles().get(&name)));
@@ -322,7 +344,8 @@ fn is_expiry_noncritical(state: &ReplicatedState, session: SessionId) -> bool {
     }) && state.elections_of(session).is_empty()
 }
 
-/// C4.
+/// Proposes to expire the sessions that were not renewed in time. The proposal specifies each
+/// session's last renewal, as the logged lease expiry rule (C4) requires.
 fn expire_overdue_sessions(
     view: &ExpiryView<'_>,
     clock: &mut NodeClock,
@@ -360,7 +383,8 @@ fn expire_overdue_sessions(
     }
 }
 
-/// The session that holds `name` under `epoch` and has not confirmed it.
+/// Returns the session that was granted election `name` under `epoch`, if it has not confirmed that
+/// grant.
 fn unconfirmed_holder(
     state: &ReplicatedState,
     name: &ElectionName,
@@ -371,7 +395,8 @@ fn unconfirmed_holder(
     (holder.epoch == epoch && known_grant < epoch.revision).then_some(holder.session)
 }
 
-/// Whether `session` may be acting somewhere: it leads on a grant that it confirmed.
+/// True if `session` has confirmed the grant of any election that it holds, and so may be acting as
+/// that election's leader.
 fn holds_confirmed_lease(state: &ReplicatedState, session: SessionId) -> bool {
     let Some(row) = state.sessions().get(&session) else { return false };
     state.elections_of(session).iter().any(|name| {
@@ -382,8 +407,9 @@ fn holds_confirmed_lease(state: &ReplicatedState, session: SessionId) -> bool {
     })
 }
 
-/// How long a candidate may take to confirm: the grant timeout, but time for a client that renews
-/// seldom to hear of the grant with one renewal and to confirm it with the next.
+/// Returns how long a candidate may take to confirm a grant. This is at least the grant timeout,
+/// and long enough for a client that renews rarely to learn of the grant in one renewal and confirm
+/// it in the next.
 fn confirmation_timeout(session: &SessionRow) -> Micros {
     Micros::from_ms(GRANT_TIMEOUT_MS.max(session.renew_interval_ms.saturating_mul(3)))
 }

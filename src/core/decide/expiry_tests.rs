@@ -1,4 +1,5 @@
-//! What the leader proposes, against a real state.
+//! Tests which commands, such as session expiries, the Raft leader proposes. The tests use the real
+//! state machine.
 
 use super::*;
 use crate::authz::{AccessRole, Principal};

@@ -1,5 +1,6 @@
-//! The leader's memory of hot facts: the newest observation of each instance, and whether its agent
-//! is connected. A new leader starts with none and decides nothing until fresh ones have come.
+//! The Raft leader's in-memory observations, which are not in the Raft log: the newest report of
+//! each instance, and whether its agent is connected. A new leader starts with none, and makes no
+//! decisions until fresh reports arrive.
 
 use std::collections::BTreeMap;
 
@@ -13,52 +14,56 @@ use crate::role::observe::{Observation, ServerRunState};
 use crate::role::{CompletenessProof, DataLoss, Position};
 use crate::time::{ClockReading, Micros};
 
-/// What is known of one instance.
+/// The latest report of one instance, and the state of its agent's connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceFact {
-    /// What its agent said last.
+    /// The agent's most recent report.
     pub observation: Observation,
-    /// When that reached a node, on this leader's clock: a relay's delay is subtracted.
+    /// When the report first reached a coordinator, on this leader's clock. Time spent forwarding
+    /// it to the leader is subtracted.
     pub received_at: ClockReading,
-    /// Since when its agent's stream is gone; `None`: it is there.
+    /// When the agent's report stream was disconnected; `None` while it is connected.
     pub disconnected_at: Option<ClockReading>,
-    /// When the leader first called the agent after that report.
+    /// When the Raft leader first sent the agent a wake-up call after this report; `None` if it has
+    /// not.
     pub wake_sent_at: Option<ClockReading>,
 }
 
-/// What is known of all.
+/// The Raft leader's in-memory observations of all services and their routers.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderFacts {
     rows: BTreeMap<ServiceName, ServiceFacts>,
     routers: BTreeMap<ServiceName, RouterProgress>,
-    /// How often something new was heard, of any service.
+    /// Number of significant changes observed across all services.
     change_count: u64,
-    /// Each service, by the count at its last news.
+    /// Each service, keyed by the value of the change counter at its last significant change.
     services_by_change: BTreeMap<u64, ServiceName>,
 }
 
-/// What is known of one service.
+/// The Raft leader's in-memory observations of one service.
 #[derive(Clone, Debug, Default)]
 struct ServiceFacts {
     instances: BTreeMap<InstanceName, InstanceFact>,
-    /// The standbys that have WAL to replay.
+    /// The replay rate of each standby that has WAL left to replay.
     replays: BTreeMap<InstanceName, ReplayRate>,
-    /// The same standbys, and those with a small backlog.
+    /// Tracks whether replay has stalled on each standby with a backlog, even a small one.
     standstills: BTreeMap<InstanceName, ReplayStallDetector>,
-    /// See [`Facts::commits_wait`].
+    /// For each instance that ran as primary, whether all its commits waited for the synchronous
+    /// standbys. See [`LeaderFacts::commits_wait`].
     commits_wait: BTreeMap<InstanceName, bool>,
     /// The last known position of each server whose newest report has none.
     former_positions: BTreeMap<InstanceName, Position>,
-    /// The highest position that each instance has reported, and when it last rose.
+    /// The highest position that each instance has reported, and when that position last advanced.
     advances: BTreeMap<InstanceName, (Position, Option<ClockReading>)>,
-    /// When this leader got the first report of any instance.
+    /// When this leader received the first report of any instance of the service.
     first_report_at: Option<ClockReading>,
-    /// The count of [`Facts::news`] at its last news.
+    /// The value of [`LeaderFacts::change_count`] at this service's last significant change.
     last_change: u64,
 }
 
 impl ServiceFacts {
-    /// A server that has crashed reports no lowered setting any more, so its last answer is kept.
+    /// Records whether the primary's commits wait for its synchronous standbys. The last value is
+    /// kept while the server is down, because a crashed server no longer reports a lowered setting.
     fn record_commit_mode(&mut self, instance: &InstanceName, seen: &Observation) {
         match seen.run_state {
             ServerRunState::Primary if seen.position.is_some() => {
@@ -75,7 +80,8 @@ impl ServiceFacts {
         }
     }
 
-    /// Must be called before `seen` replaces the previous report.
+    /// Records when the instance's position advanced. Must be called before `seen` replaces the
+    /// previous report.
     fn record_advance(&mut self, instance: &InstanceName, seen: &Observation, heard: ClockReading) {
         let Some(position) = seen.position else { return };
         // The primary may have reported this position already (`advance_standbys`).
@@ -88,8 +94,8 @@ impl ServiceFacts {
         }
     }
 
-    /// A primary reports how far its standbys have flushed. Without that, a resting standby would seem to lag
-    /// by the age of its report.
+    /// Advances the positions of idle standbys to the flush LSNs that their primary reports.
+    /// Otherwise an idle standby would appear to lag by the age of its own report.
     fn advance_standbys(&mut self, primary: &InstanceName, seen: &Observation) {
         for sender in seen.senders.iter().filter(|it| it.is_streaming) {
             let Some(InstanceFact { observation: own, .. }) =
@@ -108,22 +114,23 @@ impl ServiceFacts {
     }
 }
 
-/// The routers that follow the routes of a service, at any node.
+/// The progress of the routers that watch a service's routes, across all coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RouterProgress {
-    /// The newest revision that each of them has applied.
+    /// The newest revision that each router has applied.
     pub applied: Vec<Revision>,
-    /// Nodes that did not answer: their routers are not known.
+    /// Number of coordinators that did not reply, and whose routers are therefore unknown.
     pub silent_coordinators: usize,
 }
 
 impl RouterProgress {
-    /// How many have applied what was decided at `revision`.
+    /// Returns the number of routers that have applied `revision`.
     pub fn applied_count(&self, revision: Revision) -> usize {
         self.applied.iter().filter(|applied| **applied >= revision).count()
     }
 
-    /// Whether that share of them has, in percent.
+    /// True if at least `percent` percent of the routers have applied `revision`, and every
+    /// coordinator replied.
     pub fn has_share_applied(&self, revision: Revision, percent: u32) -> bool {
         let (all, have) = (self.applied.len() as u64, self.applied_count(revision) as u64);
         self.silent_coordinators == 0 && have * 100 >= all * u64::from(percent)
@@ -131,7 +138,7 @@ impl RouterProgress {
 }
 
 impl LeaderFacts {
-    /// A copy of the reports of one service.
+    /// Returns a copy that contains only the reports of one service.
     #[must_use]
     pub fn copy_for_service(&self, service: &ServiceName) -> Self {
         let own =
@@ -139,29 +146,31 @@ impl LeaderFacts {
         Self { rows: own.into_iter().collect(), ..Self::default() }
     }
 
-    /// The time that a standby needs for the WAL that it has not replayed, at its recent rate. `None`: it
-    /// has next to none, or its replay does not advance.
+    /// Estimates the milliseconds that a standby needs to replay its backlog at its recent rate.
+    /// Returns `None` if the backlog is negligible or replay is not advancing.
     pub fn replay_ms(&self, service: &ServiceName, instance: &InstanceName) -> Option<u64> {
         let bytes = self.latest_report(service, instance)?.observation.replay_lag_bytes;
         self.rows.get(service)?.replays.get(instance)?.estimate_ms(bytes)
     }
 
-    /// The same time for a forecast, which must tell a short replay from one that may never end.
+    /// Like `replay_ms`, but distinguishes a negligible backlog from a replay that may never
+    /// finish, as a forecast requires.
     pub(super) fn replay_time(&self, service: &ServiceName, instance: &InstanceName) -> ReplayTime {
         let standstill = self.rows.get(service).and_then(|known| known.standstills.get(instance));
         let bytes = self
             .latest_report(service, instance)
             .map_or(0, |fact| fact.observation.replay_lag_bytes);
         match (self.replay_ms(service, instance), standstill) {
-            // One record can take many seconds, so an earlier rate is still the best estimate.
+            // A single WAL record can take many seconds to replay, so an earlier rate is still the
+            // best estimate.
             (Some(ms), _) => ReplayTime::Ms(ms),
             (None, Some(it)) if it.has_stalled || bytes >= LAGGING_BYTES => ReplayTime::Unknown,
             (None, _) => ReplayTime::Ms(0),
         }
     }
 
-    /// When this leader first heard of the newest WAL position of an instance. `None`: it has not seen that
-    /// position advance.
+    /// Returns when this leader first learned of the instance's newest WAL position, or `None` if
+    /// it has not seen the position advance.
     pub fn advanced_at(
         &self,
         service: &ServiceName,
@@ -170,16 +179,20 @@ impl LeaderFacts {
         self.rows.get(service)?.advances.get(instance)?.1
     }
 
-    /// Whether all commits of a primary waited for its sync set, by the last report in which it ran.
-    /// `None`: this leader has no such report, or the agent could not query the server.
+    /// Returns whether all commits of a primary waited for its synchronous standbys, according to
+    /// the last report in which it was running. Returns `None` if this leader has no such report,
+    /// or the agent could not query the server.
     pub fn commits_wait(&self, service: &ServiceName, primary: &InstanceName) -> Option<bool> {
         self.rows.get(service)?.commits_wait.get(primary).copied()
     }
 
-    /// The loss to name for a role change away from `primary`, for which the log has computed `loss`. The
-    /// receipts of standbys prove nothing about commits that did not wait for them, for example under
-    /// `synchronous_commit = off`. So the loss is unknown if the primary has reported such commits. The log
-    /// knows that too, except below feature level 20 and for a report that arrives after the fence.
+    /// Returns the loss to declare for a role change away from `primary`, given the `loss` that the
+    /// state machine computed.
+    ///
+    /// The standbys' fence acknowledgements prove nothing about commits that did not wait for them,
+    /// for example under `synchronous_commit = off`. The loss is therefore unknown if the primary
+    /// has reported such commits. The state machine knows this too, except below feature level 20
+    /// or if the report arrived after fencing began.
     pub fn loss_to_declare(
         &self,
         service: &ServiceName,
@@ -195,7 +208,7 @@ impl LeaderFacts {
         }
     }
 
-    /// An observation arrived; `age` is how long relays had it.
+    /// Records an agent's report. `age` is the time that other coordinators spent forwarding it.
     pub fn record_observation(
         &mut self,
         service: &ServiceName,
@@ -231,7 +244,8 @@ impl LeaderFacts {
         let is_news = match known.instances.get_mut(instance) {
             Some(fact) if fact.received_at.since(received_at) > Micros(0) => false,
             Some(fact) => {
-                // What a relay still had from before the break does not undo it.
+                // A forwarded report from before the disconnection does not show that the agent has
+                // reconnected.
                 let disconnected_at =
                     fact.disconnected_at.filter(|at| at.since(received_at) > Micros(0));
                 let is_news = observation.has_significant_change(&fact.observation)
@@ -265,7 +279,8 @@ impl LeaderFacts {
         }
     }
 
-    /// The leader calls the agents of a service (Q3).
+    /// Records that the Raft leader has sent a wake-up call to the service's agents; see the idle
+    /// agent wake-up rule (Q3).
     pub fn record_wake_call(&mut self, service: &ServiceName, now: ClockReading) {
         let known = self.rows.get_mut(service).into_iter();
         for fact in known.flat_map(|known| known.instances.values_mut()) {
@@ -273,7 +288,7 @@ impl LeaderFacts {
         }
     }
 
-    /// The agent's stream ended or broke.
+    /// Records that the agent's report stream has ended or failed.
     pub fn record_disconnect(
         &mut self,
         service: &ServiceName,
@@ -298,12 +313,13 @@ impl LeaderFacts {
         self.services_by_change.insert(self.change_count, name.unwrap_or_else(|| service.clone()));
     }
 
-    /// The services with news since [`Self::news`] was `count`.
+    /// Returns the services with a significant change since [`Self::news`] returned `count`.
     pub(super) fn services_changed_since(&self, count: u64) -> impl Iterator<Item = &ServiceName> {
         self.services_by_change.range(count.saturating_add(1)..).map(|(_, name)| name)
     }
 
-    /// Whether another instance reports that the host of this one refuses its connections.
+    /// True if another instance has recently reported that this instance's host refuses
+    /// connections.
     pub fn is_refused(
         &self,
         service: &ServiceName,
@@ -316,17 +332,18 @@ impl LeaderFacts {
             .any(|it| it.instance == *instance && it.refused)
     }
 
-    /// Rises with each word that changes more than positions and ages.
+    /// Returns a counter that increases on each significant change, which is any change other than
+    /// to positions and ages.
     pub fn change_count(&self) -> u64 {
         self.change_count
     }
 
-    /// The same, for one service.
+    /// Returns the value of the change counter at this service's last significant change.
     pub(super) fn last_change_of(&self, service: &ServiceName) -> u64 {
         self.rows.get(service).map_or(0, |known| known.last_change)
     }
 
-    /// What is known of each instance of a service.
+    /// Returns the latest report of each instance of the service.
     pub(super) fn service_reports(
         &self,
         service: &ServiceName,
@@ -334,7 +351,8 @@ impl LeaderFacts {
         self.rows.get(service).into_iter().flat_map(|known| known.instances.values())
     }
 
-    /// For how long an agent has not reported, while this leader could have heard it.
+    /// Returns how long an agent has not reported. If it never reported to this leader, the time
+    /// counts from the service's first report.
     pub fn silent_for(
         &self,
         service: &ServiceName,
@@ -346,7 +364,7 @@ impl LeaderFacts {
         since.map_or(Micros(0), |since| now.since(since))
     }
 
-    /// What is known of one instance.
+    /// Returns the latest report of an instance, or `None` if this leader has received none.
     pub fn latest_report(
         &self,
         service: &ServiceName,
@@ -355,8 +373,9 @@ impl LeaderFacts {
         self.rows.get(service)?.instances.get(instance)
     }
 
-    /// The newest position that this leader has seen of a server behind a driver, unless the server has been
-    /// empty since. It survives a restart that makes the position unknown (N15).
+    /// Returns the newest position that this leader has seen for a driver-managed server, unless
+    /// the server has been empty since. The value survives a restart that makes the position
+    /// unknown; see the unknown replication position rule (N15).
     pub fn last_known_position(
         &self,
         service: &ServiceName,
@@ -373,7 +392,8 @@ impl LeaderFacts {
         }
     }
 
-    /// The standby through which `seen` gets the WAL of `primary` (D20).
+    /// Returns the intermediate standby through which the standby in `seen` receives the WAL of
+    /// `primary`; see the cascading replication rule (D20).
     pub fn relay_of<'o>(
         &self,
         service: &ServiceName,
@@ -389,7 +409,8 @@ impl LeaderFacts {
         self.latest_report(service, from)?.observation.is_following(primary).then_some(from)
     }
 
-    /// Whether `seen` streams from `primary`, or from a relay that does.
+    /// True if the standby in `seen` streams from `primary`, either directly or through one
+    /// intermediate standby.
     pub fn receives_wal_from(
         &self,
         service: &ServiceName,
@@ -399,29 +420,30 @@ impl LeaderFacts {
         seen.is_following(primary) || self.relay_of(service, seen, primary).is_some()
     }
 
-    /// The routers that follow the routes of a service now.
+    /// Records the current progress of the routers that watch the service's routes.
     pub fn record_routers(&mut self, service: &ServiceName, routers: RouterProgress) {
         self.routers.insert(service.clone(), routers);
     }
 
-    /// The routers that follow the routes of a service; `None`: not asked for yet.
+    /// Returns the progress of the routers that watch the service's routes, or `None` if it has not
+    /// been queried yet.
     pub fn routers(&self, service: &ServiceName) -> Option<&RouterProgress> {
         self.routers.get(service)
     }
 
-    /// Only the routers of these services are waited for from here on.
+    /// Discards the router progress of every service for which `is_awaited` is false.
     pub fn retain_routers(&mut self, is_awaited: impl Fn(&ServiceName) -> bool) {
         self.routers.retain(|service, _| is_awaited(service));
     }
 
-    /// Another node leads: what is known here is forgotten.
+    /// Discards all observations. Called when another coordinator becomes the Raft leader.
     pub fn clear(&mut self) {
         self.rows.clear();
         self.services_by_change.clear();
         self.routers.clear();
     }
 
-    /// A service is gone.
+    /// Discards the observations of a deleted service.
     pub fn forget(&mut self, service: &ServiceName) {
         if let Some(known) = self.rows.remove(service) {
             self.services_by_change.remove(&known.last_change);
@@ -431,12 +453,14 @@ impl LeaderFacts {
 }
 
 impl InstanceFact {
-    /// How long ago it was heard.
+    /// Returns the time since the report was received.
     pub fn age(&self, now: ClockReading) -> Micros {
         now.since(self.received_at)
     }
 
-    /// The age above which the agent is silent. A rest adds to it, until the agent misses a call (Q3).
+    /// Returns the report age above which the agent counts as unresponsive. An idle agent's longer
+    /// report interval is added, until the agent misses a wake-up call; see the idle agent wake-up
+    /// rule (Q3).
     pub fn silence_timeout(&self) -> Micros {
         let rest =
             Micros::from_ms(self.observation.idle_interval_ms.min(STANDBY_IDLE_INTERVAL.as_ms()));
@@ -449,7 +473,8 @@ impl InstanceFact {
         answer.unwrap_or(longest).clamp(SILENT_AFTER, longest)
     }
 
-    /// Whether the report only counts because its agent rests.
+    /// True if the report is older than the normal timeout, and is still accepted only because its
+    /// agent is idle.
     pub fn is_presumed_fresh(&self, now: ClockReading) -> bool {
         self.disconnected_at.is_none()
             && SILENT_AFTER < self.age(now)
@@ -457,7 +482,7 @@ impl InstanceFact {
     }
 }
 
-/// Whether an agent has been heard lately enough for its words to count.
+/// True if the agent is connected and its report is recent enough to base decisions on.
 pub fn is_fresh(fact: &InstanceFact, now: ClockReading) -> bool {
     fact.disconnected_at.is_none() && fact.age(now) <= fact.silence_timeout()
 }

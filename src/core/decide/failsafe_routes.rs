@@ -1,9 +1,11 @@
-//! The write route of a primary that holds without a lease (protocol.md K9).
+//! Keeps the write route of a primary that is in failsafe mode, under the failsafe write route rule
+//! (K9).
 //!
-//! A primary that is cut off from the coordinators keeps taking writes for as long as its standbys confirm
-//! it, and no failover starts. Its lease expires, so C3 alone would take it out of DNS and of all other
-//! routes. The leader therefore confirms such holds in its answers to read index rounds. A coordinator
-//! counts a confirmation from the moment at which it sent the request, so a delay can only shorten the route.
+//! In failsafe mode, a primary that cannot reach the coordinators keeps accepting writes while its
+//! standbys acknowledge them. Its lease expires, so the bounded staleness rule (C3) alone would
+//! remove it from DNS and all other routes. The Raft leader therefore lists such primaries in its
+//! replies to read index requests. A coordinator times each confirmation from when it sent the
+//! request, so a delay can only shorten the life of the route.
 
 use super::facts::{LeaderFacts, is_fresh};
 use crate::id::{InstanceName, ServiceName};
@@ -15,8 +17,9 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::ServiceRole;
 use crate::time::ClockReading;
 
-/// The holds that the leader confirms now. `state` must include each entry that was committed before the
-/// request was sent, because the answer also proves that no fence was open then.
+/// Returns the primaries in failsafe mode whose write routes the leader can confirm now. `state`
+/// must include every entry committed before the request was sent, because the reply also proves
+/// that Regent was not fencing those primaries at that time.
 pub fn confirmed_routes(
     state: &ReplicatedState,
     facts: &LeaderFacts,
@@ -35,7 +38,7 @@ pub fn confirmed_routes(
         .collect()
 }
 
-/// Whether the primary can continue after its lease has expired.
+/// True if the primary can keep accepting writes after its lease has expired.
 pub(super) fn can_outlive_lease(case: &FailoverEvidence<'_>) -> bool {
     case.failsafe_promise().is_some()
         || case.has_renewed_in_pause()
@@ -43,7 +46,8 @@ pub(super) fn can_outlive_lease(case: &FailoverEvidence<'_>) -> bool {
             && !case.role.can_expiry_prove_fencing(case.policy.mode)
 }
 
-/// For how much longer the standbys' last confirmation keeps the write route of `service`.
+/// Returns how much longer the standbys' last confirmation of the primary keeps the write route of
+/// `service` valid, or `None` if the leader cannot confirm the route.
 pub(super) fn route_remaining_ms(
     state: &ReplicatedState,
     facts: &LeaderFacts,
@@ -61,11 +65,12 @@ pub(super) fn route_remaining_ms(
     {
         return None;
     }
-    // K8 waits for the ttl of the last renewal. A longer one may have been declared since.
+    // The witness fencing rule (K8) waits for the TTL of the last renewal, so ignore a longer TTL
+    // that was declared since.
     let renewed_ttl_ms = case.last_renewal().filter(|last| last.epoch == role.epoch)?.ttl_ms;
     let ttl_ms = renewed_ttl_ms.min(case.spec.policy.ttl_ms);
-    // No timeout can replace a primary whose fencer a pause has disarmed (E5), and the agents of its standbys
-    // may be stopped too.
+    // During a maintenance pause (E5) the fencer has no deadline, so no timeout can replace this
+    // primary. The standbys' agents may be stopped too, so do not require their reports.
     if case.has_renewed_in_pause() {
         return Some(ttl_ms);
     }
@@ -73,7 +78,8 @@ pub(super) fn route_remaining_ms(
     Some(if leaves_out(Mutant::HeldRouteAges) { ttl_ms } else { ttl_ms - age_ms })
 }
 
-/// How long ago the standbys on which the hold depends last confirmed the primary.
+/// Returns how long ago the standbys that failsafe mode depends on last confirmed the primary, or
+/// `None` if too few have done so.
 fn confirmation_age_ms(
     case: &FailoverEvidence<'_>,
     facts: &LeaderFacts,
@@ -86,7 +92,8 @@ fn confirmation_age_ms(
         Some(fact.observation.receiver.as_ref()?.silent_ms.saturating_add(fact.age(now).as_ms()))
     };
     let Some(hold) = case.failsafe_promise() else {
-        // The primary may not have heard of the newest sync set.
+        // The primary may not have received the newest set of synchronous standbys, so earlier sets
+        // count too.
         let sets = case.role.ack_sets.iter().filter_map(|set| {
             let mut ages = Vec::from_iter(set.members.iter().filter_map(message_age_ms));
             ages.sort_unstable();
@@ -95,11 +102,13 @@ fn confirmation_age_ms(
         return sets.min();
     };
     if hold.witnesses.is_empty() {
-        // No timeout ends this hold (K8), so any standby can confirm it.
+        // Without witnesses, no timeout lets a failover replace this primary (witness fencing rule,
+        // K8), so any standby can confirm it.
         return case.spec.instances.iter().filter_map(|one| message_age_ms(&one.name)).min();
     }
-    // The wait of K8 starts when the position of any one witness stops advancing, which can be before the
-    // fence. If keepalives counted here, a coordinator could still name this primary after the next grant.
+    // The wait of the witness fencing rule (K8) starts when any witness's LSN stops advancing,
+    // which can be before fencing starts. If keepalive messages counted here, a coordinator could
+    // still route to this primary after a new one is promoted.
     hold.witnesses.iter().try_fold(0, |oldest_ms: u64, witness| {
         let flush_age_ms = match leaves_out(Mutant::HeldRouteByFlush) {
             false => now.since(facts.advanced_at(service, witness)?).as_ms(),

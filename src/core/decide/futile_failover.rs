@@ -1,7 +1,8 @@
-//! An operator's failover that could only kill a healthy primary and give it the role back.
+//! Refuses a manual failover that could only kill a healthy primary and then make it the primary
+//! again.
 //!
-//! The check must never stand in the way of a failover that could help. So it needs a fresh report of a
-//! healthy primary, and a definite reason against each other instance.
+//! The check must never block a failover that could help. It therefore requires a fresh report from
+//! a healthy primary, and a definite reason why each other instance cannot take over.
 
 use super::health::ServiceHealth;
 use super::roles::{LeaderView, SimulatedLeader, is_in_scope};
@@ -12,8 +13,8 @@ use crate::role::observe::ServerRunState;
 use crate::spec::InstanceSpec;
 use crate::state::role::grant_checks::check_promotable;
 
-/// Why a failover is refused before its fence; `None`: it may start. `to` is the instance that the operator
-/// has named.
+/// Returns why a manual failover is refused before fencing starts, or `None` if it may start. `to`
+/// is the candidate that the operator specified.
 pub fn failover_refusal(
     view: &LeaderView<'_>,
     service: &ServiceName,
@@ -21,7 +22,7 @@ pub fn failover_refusal(
 ) -> Option<Reason> {
     let health = ServiceHealth::of(view, service).ok()?;
     let ServiceHealth { spec, role, primary, .. } = health;
-    // The log refuses such a name with a more precise reason.
+    // The state machine rejects an invalid candidate with a more precise reason.
     let is_misnamed =
         to.is_some_and(|to| to == primary || check_promotable(spec, role, to).is_err());
     if is_misnamed || role.fence.is_some() || !health.is_primary_healthy() {
@@ -49,7 +50,7 @@ fn can_take_over(
     {
         return Err(reason!(standby_beyond_scope, name));
     }
-    // A new leader may not have heard of a connected agent yet.
+    // A new Raft leader may not yet have received a report from a connected agent.
     let is_connected = role
         .instances
         .get(name)

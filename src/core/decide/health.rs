@@ -1,4 +1,6 @@
-//! Whether a service is well enough for a change that no failure calls for.
+//! Checks whether a service is healthy enough for a voluntary change, such as a planned switchover
+//! or a drill. The checks combine the replicated state with the agents' latest reports, and most
+//! return the reason when they fail.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +18,10 @@ use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::ServiceRole;
 use crate::time::{ClockReading, Micros};
 
-/// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
+/// Time within which a new Raft leader receives a report from every live agent. Before that, it
+/// could mistake a healthy instance for an unresponsive one.
 const LEADER_WARMUP: Micros = Micros::from_ms(2_000);
-/// Conditions that stand in the way of no role change.
+/// Instance conditions that never block a role change.
 const HARMLESS_CONDITIONS: [ConditionKind; 21] = [
     ConditionKind::CatalogDiffers,
     ConditionKind::PeerUnreachable,
@@ -43,12 +46,14 @@ const HARMLESS_CONDITIONS: [ConditionKind; 21] = [
     ConditionKind::RestartPending,
 ];
 
-/// Since when this node leads, and in which term.
+/// The term in which this coordinator is the Raft leader, and when that leadership was first
+/// noticed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LeaderTenure(Option<(u64, ClockReading)>);
 
 impl LeaderTenure {
-    /// Whether it has led for long enough to read silence.
+    /// True if this coordinator has been the Raft leader long enough to treat a missing report as
+    /// an unresponsive agent.
     pub fn is_warmed_up(&mut self, view: &LeaderView<'_>) -> bool {
         if self.0.map(|(term, _)| term) != view.term {
             self.0 = view.term.map(|term| (term, view.now));
@@ -57,7 +62,7 @@ impl LeaderTenure {
     }
 }
 
-/// One service with a primary, at one look.
+/// A point-in-time view of a service that has a primary, with methods that check its health.
 #[derive(Clone, Copy)]
 pub(super) struct ServiceHealth<'v> {
     pub view: &'v LeaderView<'v>,
@@ -77,20 +82,22 @@ impl<'v> ServiceHealth<'v> {
         Ok(Self { view, spec: &service.spec, role, primary })
     }
 
-    /// The report of an agent that is heard.
+    /// Returns the instance's latest report, or `None` if there is no fresh report.
     pub fn fresh_report(&self, name: &InstanceName) -> Option<&'v Observation> {
         let fact = self.view.facts.latest_report(&self.spec.name, name)?;
         is_fresh(fact, self.view.now).then_some(&fact.observation)
     }
 
-    /// The primary's watermarks, the oldest first.
+    /// Returns the primary's watermarks (timestamped WAL positions) in the current epoch, oldest
+    /// first.
     pub fn watermarks(&self) -> &'v [Watermark] {
         let last =
             self.view.state.holders().get(&self.spec.name).and_then(|row| row.renewal.as_ref());
         last.filter(|last| last.epoch == self.role.epoch).map_or(&[], |last| &last.marks)
     }
 
-    /// The age of the oldest watermark that `at` lacks. It is exact to one renewal.
+    /// Returns how far position `at` is behind the primary in milliseconds, as the age of the
+    /// oldest watermark that it lacks. The result is accurate to one lease renewal interval.
     pub fn behind_ms(&self, at: Position) -> u64 {
         let lacks = self.watermarks().iter().find(|mark| !at.covers(&mark.at));
         lacks
@@ -98,13 +105,14 @@ impl<'v> ServiceHealth<'v> {
             .map_or(0, |(lacks, newest)| newest.sampled.since(lacks.sampled).as_ms())
     }
 
-    /// The longest replay lag among the standbys that are heard.
+    /// Returns the highest replay lag among the standbys with a fresh report, in milliseconds.
     pub fn lag_ms(&self) -> u64 {
         let seen = self.spec.instances.iter().filter_map(|one| self.fresh_report(&one.name));
         seen.filter_map(|seen| self.replay_lag_ms(seen)).max().unwrap_or(0)
     }
 
-    /// The replay lag of one standby; `None`: it is none, or it is delayed on purpose.
+    /// Returns a standby's replay lag in milliseconds, or `None` if the instance is not a standby,
+    /// has no known position, or is delayed on purpose.
     pub fn replay_lag_ms(&self, seen: &Observation) -> Option<u64> {
         let at = seen
             .position
@@ -113,7 +121,8 @@ impl<'v> ServiceHealth<'v> {
         Some(self.behind_ms(Position { end, ..at }))
     }
 
-    /// Whether an instance does its part.
+    /// Checks that the instance is reporting, has no harmful condition, and accepts writes as
+    /// primary or streams as a standby.
     pub fn check_instance(&self, name: &InstanceName) -> Result<(), Reason> {
         let seen = self.fresh_report(name).ok_or_else(|| reason!(not_heard, name))?;
         if let Some(found) =
@@ -134,7 +143,7 @@ impl<'v> ServiceHealth<'v> {
         }
     }
 
-    /// The role change that is announced or fenced.
+    /// Returns the id of the role change in progress, whether or not fencing has begun.
     pub fn open_role_change(&self) -> Option<Revision> {
         let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
         fenced.or_else(|| {
@@ -142,7 +151,7 @@ impl<'v> ServiceHealth<'v> {
         })
     }
 
-    /// Whether the primary runs, and no role change is open.
+    /// Checks that the primary is running with open routes, and that no role change is in progress.
     pub fn check_stable(&self) -> Result<(), Reason> {
         if let Some(id) = self.open_role_change() {
             return Err(reason!(operation_open, id));
@@ -155,9 +164,10 @@ impl<'v> ServiceHealth<'v> {
         }
     }
 
-    /// Whether the primary runs, but cannot open for clients because too few synchronous standbys stream from
-    /// it. That is so after a promotion, or a restart of the server or of its agent, until the first commit
-    /// returns (D8, E4).
+    /// True if the primary is running, but cannot admit clients because too few synchronous
+    /// standbys stream from it. This can happen after a promotion or a restart of the server or its
+    /// agent, until the first commit returns; see the promotion client lockout (D8) and in-place
+    /// restart (E4) rules.
     pub fn is_awaiting_sync_standbys(&self) -> bool {
         let (Some(seen), Some(set)) = (self.fresh_report(self.primary), &self.role.set) else {
             return false;
@@ -168,7 +178,8 @@ impl<'v> ServiceHealth<'v> {
             && stream_count < set.k as usize
     }
 
-    /// Whether the primary could resign in a switchover now. It need not have opened for that.
+    /// Checks that the primary could step down in a switchover now. It does not need to be
+    /// accepting clients yet.
     pub fn can_resign(&self) -> Result<(), Reason> {
         match self.open_role_change().is_none() && self.is_awaiting_sync_standbys() {
             true => Ok(()),
@@ -176,7 +187,8 @@ impl<'v> ServiceHealth<'v> {
         }
     }
 
-    /// Whether the primary serves, and has no fault of its own. Its commits may wait for standbys.
+    /// True if the primary is serving and has no fault of its own. Commits that wait for standbys
+    /// do not count as a fault.
     pub fn is_primary_healthy(&self) -> bool {
         let is_excused = |kind| {
             HARMLESS_CONDITIONS.contains(&kind)
@@ -191,7 +203,8 @@ impl<'v> ServiceHealth<'v> {
             })
     }
 
-    /// Whether all instances do their parts, and the sync set holds each standby that it should.
+    /// Checks that all instances are healthy, and that every eligible standby is in the set of
+    /// synchronous standbys.
     pub fn check_fully_healthy(&self) -> Result<(), Reason> {
         self.check_stable()?;
         let names = self.spec.instances.iter().map(|one| &one.name);
@@ -207,13 +220,14 @@ impl<'v> ServiceHealth<'v> {
         }
     }
 
-    /// Whether a drill keeps this instance down.
+    /// True if a drill keeps this instance stopped.
     pub fn is_kept_down(&self, name: &InstanceName) -> bool {
         let extras = self.view.state.extras().get(&self.spec.name);
         extras.is_some_and(|it| it.is_stopped_by_drill(self.spec, self.role, name))
     }
 
-    /// The standbys that could acknowledge for `primary`.
+    /// Returns the instances that could be synchronous standbys of `primary`, among those for which
+    /// `is_there` is true.
     pub fn sync_candidates(
         &self,
         primary: &InstanceName,
@@ -230,7 +244,7 @@ impl<'v> ServiceHealth<'v> {
         all.filter(|name| !barred.contains(name) && is_there(name)).cloned().collect()
     }
 
-    /// Whether commits of `primary` would find as many standbys as the policy wants.
+    /// True if `primary` would have as many synchronous standbys as the policy requires.
     pub fn has_enough_standbys(
         &self,
         primary: &InstanceName,
@@ -244,7 +258,7 @@ impl<'v> ServiceHealth<'v> {
             )
     }
 
-    /// Whether a switchover to `to` can begin now, a freeze aside.
+    /// Checks that a switchover to `to` can begin now, ignoring freeze windows.
     pub fn can_switch(&self, to: &InstanceName) -> Result<(), Reason> {
         self.can_resign()?;
         self.check_instance(to)?;
@@ -267,7 +281,7 @@ impl<'v> ServiceHealth<'v> {
         Ok(())
     }
 
-    /// Whether no freeze covers the service now.
+    /// Checks that no freeze window currently applies to the service.
     pub fn check_not_frozen(&self) -> Result<(), Reason> {
         self.view
             .state

@@ -1,5 +1,6 @@
-//! The leader records the transactions that rewinds have discarded, each with the failover that lost them.
-//! It also ends what a failover has left open, as soon as the facts do.
+//! Records in the Raft log the transactions that were discarded when an instance was rewound,
+//! together with the failover that lost them. Also closes the problems that a failover left open (a
+//! waived fencing proof, possible data loss) once the agents' reports resolve them.
 
 use super::Decision;
 use super::health::ServiceHealth;
@@ -10,7 +11,7 @@ use crate::role::observe::{DiscardedCommits, Observation, ServerRunState};
 use crate::state::recovery::MeasuredLoss;
 use crate::state::role::aftermath::{FailoverAftermath, ResolvedAftermath};
 
-/// Proposes each reported loss that the log lacks.
+/// Proposes a log entry for each loss that an agent reports and that is not yet recorded.
 pub(super) fn record_losses(health: &ServiceHealth<'_>, decision: &mut Decision) {
     let name = &health.spec.name;
     for instance in health.spec.instances.iter().map(|it| &it.name) {
@@ -26,10 +27,12 @@ pub(super) fn record_losses(health: &ServiceHealth<'_>, decision: &mut Decision)
     }
 }
 
-/// A count of zero for the old primary of an open loss, if its WAL ended where the new primary's began.
+/// Returns a loss of zero transactions if `instance` is the old primary of a failover whose
+/// possible loss is unresolved, and its WAL ended exactly where the new timeline began.
 ///
-/// Only the fork of the current primary is accepted. The log does not know which operation caused an older
-/// fork, and a primary's WAL also ends at the fork after every switchover.
+/// Only the fork of the current primary's timeline is accepted. The replicated state does not
+/// record which operation caused an older fork, and a primary's WAL also ends at the fork after
+/// every switchover.
 fn rejoined_without_loss(
     health: &ServiceHealth<'_>,
     instance: &InstanceName,
@@ -56,12 +59,13 @@ fn rejoined_without_loss(
     })
 }
 
-/// Ends a waived fence when the old primary reports, and a loss that was measured as none.
+/// Proposes to close the problems that failovers left open: a waived fencing proof once the old
+/// primary reports again, and a possible loss that was measured as zero or belongs to a drill.
 pub(super) fn close_resolved_problems(health: &ServiceHealth<'_>, decision: &mut Decision) {
     let (state, name) = (health.view.state, &health.spec.name);
     for open in state.unresolved_failovers(name) {
         let FailoverAftermath { operation: id, from, waived_by, loss, .. } = open;
-        // No report can speak for a primary whose name is unknown.
+        // If the old primary's name is unknown, no report can be matched to it.
         let Some(from) = from.name() else { continue };
         let is_original =
             health.role.instances.get(from).is_some_and(|it| open.is_on_old_primary_disk(it));
@@ -97,8 +101,9 @@ pub(super) fn close_resolved_problems(health: &ServiceHealth<'_>, decision: &mut
     }
 }
 
-/// The log knows only the present primary's timeline. An older fork is of the newest failover if that
-/// replaced this very instance, and else of no known operation.
+/// Returns the id of the operation that caused the fork of `timeline`, or `None` if it is unknown.
+/// The replicated state stores only the current primary's timeline, so an older fork is attributed
+/// to the newest failover, provided that this failover replaced `instance`.
 fn operation_of_fork(
     health: &ServiceHealth<'_>,
     instance: &InstanceName,

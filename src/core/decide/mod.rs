@@ -1,10 +1,11 @@
-//! What the leader proposes by itself. `decide(view, now) -> Decision`: commands for the log, and a
-//! report that says why, and for what was not done, why not.
+//! The decisions that the Raft leader makes automatically. Each decider maps a view of the cluster
+//! to a `Decision`: commands to propose, and a report that explains why it acted or did not.
 //!
-//! A decision lost or made twice is harmless: `apply` judges every command again from the log alone
-//! (C4), and what is kept between ticks a new leader rebuilds from the state. One thing `apply` cannot
-//! judge, because it knows no clock: whether the time of a lease is over (C2). For that the decider
-//! asks the node's clocks, and nothing else.
+//! A lost or duplicated decision is harmless, because `apply` validates every command again from
+//! the replicated state alone, and a new leader rebuilds the deciders' memory from that state; see
+//! for example the logged lease expiry rule (C4). The exception is whether a lease's time has
+//! elapsed, because `apply` has no clock. For that the decider relies only on this coordinator's
+//! lease timers; see the late coordinator expiry rule (C2).
 
 mod admissions;
 pub mod alerts;
@@ -38,23 +39,24 @@ pub use expiry::ExpiryDecider;
 pub use facts::LeaderFacts;
 pub use roles::RoleDecider;
 
-/// What to propose, and why.
+/// The commands that the Raft leader should propose, with explanations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decision {
-    /// In this order; each stands alone.
+    /// The commands to propose, in this order. Each is independent of the others.
     pub commands: Vec<StateCommand>,
-    /// For logs, and for the question why nothing happened.
+    /// Explanations for the log output, including why no action was taken.
     pub report: Vec<DecisionLine>,
-    /// The services whose resting agents must report at once. The caller tells [`Facts::called`].
+    /// The services whose idle agents must be asked to report immediately. The caller records each
+    /// request with [`LeaderFacts::record_wake_call`].
     pub services_to_wake: Vec<ServiceName>,
 }
 
-/// One line of a report.
+/// One explanation in the report of a `Decision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecisionLine {
-    /// Whether something was proposed because of this.
+    /// True if this line explains a proposed command.
     pub acted: bool,
-    /// A whole sentence.
+    /// The explanation, as a complete sentence.
     pub text: String,
 }
 

@@ -1,7 +1,8 @@
-//! The leader notes when a service takes no writes, and records each such time when it is over.
+//! Detects when a service accepts no writes, and records each outage in the Raft log after it ends.
 //!
-//! A role change can be shorter than the time between two looks, so its times come from its operation. A new
-//! leader knows the beginning of an outage only from there.
+//! A failover or switchover can be shorter than the interval between two checks, so its times are
+//! taken from its operation record. That record is also a new Raft leader's only source for when an
+//! outage began.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use crate::state::role::row::RoleOperation;
 use crate::state::version::{DRILLS_LEVEL, LOSS_MEASUREMENT_LEVEL};
 use crate::time::WallMs;
 
-/// What keeps a primary that runs from taking writes.
+/// Conditions that prevent a running primary from accepting writes.
 const WRITE_BLOCKING_CONDITIONS: [ConditionKind; 4] = [
     ConditionKind::DiskStalled,
     ConditionKind::RpoBlocks,
@@ -28,7 +29,7 @@ const WRITE_BLOCKING_CONDITIONS: [ConditionKind; 4] = [
     ConditionKind::WritesRefused,
 ];
 
-/// The leader's memory between looks.
+/// Tracks the outages of all services in the Raft leader's memory.
 #[derive(Clone, Debug, Default)]
 pub struct OutageTracker {
     tenure: LeaderTenure,
@@ -37,16 +38,18 @@ pub struct OutageTracker {
 
 #[derive(Clone, Debug, Default)]
 struct ServiceOutageState {
-    /// When a primary last reported that it is well.
+    /// When a primary of the service last reported that it was healthy.
     last_healthy_at: Option<WallMs>,
-    /// Since when the leader knows that none is, the primary then, and why.
+    /// The ongoing outage, if any: when the leader detected it, the primary at that time, and the
+    /// cause.
     ongoing_outage: Option<(WallMs, InstanceName, &'static str)>,
-    /// The newest operation that was looked at.
+    /// Id of the newest operation that has been checked for an outage.
     last_checked_operation: Option<Revision>,
 }
 
 impl OutageTracker {
-    /// What to propose now.
+    /// Checks every service, and returns the commands that record finished outages and measured
+    /// data loss.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let mut decision = Decision::default();
         if !self.tenure.is_warmed_up(view) || view.state.cluster().feature_level < DRILLS_LEVEL {
@@ -94,7 +97,8 @@ impl OutageTracker {
     }
 }
 
-/// Why a service takes no writes. A primary whose agent alone is silent counts as taking them.
+/// Returns why the service accepts no writes, or `None` if it accepts them. A primary is assumed to
+/// accept writes if only its agent has stopped reporting.
 fn outage_cause(health: &ServiceHealth<'_>) -> Option<&'static str> {
     let ServiceHealth { view, spec, role, primary } = health;
     if view.state.cutovers().get(&spec.name).is_some_and(|it| it.stops_writes()) {
@@ -121,10 +125,12 @@ fn outage_cause(health: &ServiceHealth<'_>) -> Option<&'static str> {
 }
 
 impl ServiceOutageState {
+    /// Updates the state from the service's current health, and returns the outages that have
+    /// ended.
     fn collect_ended_outages(&mut self, health: &ServiceHealth<'_>) -> Vec<Outage> {
         let ServiceHealth { view, spec, role, primary } = *health;
         if let Some(cause) = outage_cause(health) {
-            // The time before the first primary is no outage.
+            // The time before the service's first primary does not count as an outage.
             if self.last_healthy_at.is_some() || role.promoted.is_some() {
                 self.ongoing_outage.get_or_insert_with(|| (view.wall, primary.clone(), cause));
             }
@@ -132,7 +138,8 @@ impl ServiceOutageState {
         }
         let fact = view.facts.latest_report(&spec.name, primary);
         let Some(fact) = fact.filter(|fact| verdict::is_fresh(fact, view.now)) else {
-            // The standbys vouch for a primary whose agent has been silent for longer than a detection takes.
+            // The primary's agent is not reporting, but no failure was detected through the
+            // standbys. So the primary was still healthy one detection interval ago.
             if self.ongoing_outage.is_none() {
                 self.last_healthy_at = self
                     .last_healthy_at
@@ -166,7 +173,8 @@ impl ServiceOutageState {
                 }
                 _ => {}
             }
-            // The new primary's commits may have waited for a standby.
+            // The outage can outlast the role change, because the new primary's commits may have
+            // waited for a standby.
             if let Some(last) =
                 over.last_mut().filter(|last| view.wall.0 > last.span.until.0 + DETECTION_DELAY_MS)
             {
@@ -181,7 +189,7 @@ impl ServiceOutageState {
         over
     }
 
-    /// The role changes that are through, and not recorded.
+    /// Returns the outages of completed failovers and switchovers that are not yet recorded.
     fn role_change_outages(&mut self, health: &ServiceHealth<'_>) -> Vec<Outage> {
         let (state, name) = (health.view.state, &health.spec.name);
         if self.last_checked_operation == health.role.operation {
@@ -213,11 +221,12 @@ impl ServiceOutageState {
     }
 }
 
-/// The leader sees within this time that a primary has gone, or that a new one is well.
+/// Time within which the leader notices that a primary has failed, or that a new primary is
+/// healthy.
 const DETECTION_DELAY_MS: u64 = 1_000;
 
-/// The verdict of the first automatic failover of an outage. An operator or a second failure may have begun
-/// the operation that ended the outage.
+/// Returns the diagnosis that triggered the first automatic failover of an outage. The operation
+/// that ended the outage may be a later one, started by an operator or by a second failure.
 fn first_verdict<'a>(health: &ServiceHealth<'a>, detected_at: WallMs) -> Option<&'a str> {
     health.view.state.operations_of(&health.spec.name).find_map(|(_, row)| {
         let FenceKind::Failover { verdict, .. } = &row.kind else { return None };

@@ -1,7 +1,7 @@
-//! What the leader proposes for pairs: it gives up hand-overs that cannot end, asks people about a silent
-//! site, and brings the proof of that site's end into the log.
-//!
-//! It never moves a partition by itself.
+//! The Raft leader's decisions about active-active pairs, each of which has two halves called
+//! sites. The leader aborts partition handovers that cannot finish, requests approval to take over
+//! from an unresponsive site, and records the proof that the lost site is fenced. It never moves a
+//! partition on its own initiative.
 
 use std::collections::BTreeMap;
 
@@ -16,28 +16,31 @@ use crate::state::pair::PairChange;
 use crate::state::pair::row::PairRow;
 use crate::time::ClockReading;
 
-/// Each stage of a hand-over has this long beyond the declared waits. The partition has no writer meanwhile.
+/// Time allowed for each phase of a handover, in addition to the declared waits. The partition
+/// accepts no writes meanwhile.
 const HANDOVER_PHASE_TIMEOUT_MS: u64 = 3_000;
-/// A failover inside the site has this long before people are asked.
+/// Time that a site gets to fail over internally before the leader requests approval for a
+/// takeover.
 const SITE_SILENCE_TIMEOUT_MS: u64 = 3_000;
 
-/// What a pair waits for.
+/// The event that an active-active pair is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PairWait {
-    /// The receipts for the order of this epoch.
+    /// The sites' acknowledgements of the handover command with this epoch.
     HandOver(Epoch),
-    /// A primary in this site.
+    /// The return of a working primary in this site.
     Site(PairSide),
 }
 
-/// The leader's memory between looks. A new leader begins without it, and only waits longer.
+/// Tracks how long each active-active pair has been waiting. The timers are in memory, so a new
+/// Raft leader restarts them, which only lengthens the waits.
 #[derive(Debug, Default)]
 pub struct PairDecider {
     waits: BTreeMap<ServiceName, (PairWait, ClockReading)>,
 }
 
 impl PairDecider {
-    /// One look at all pairs.
+    /// Checks all pairs, and returns the commands to propose.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let (mut decision, before) = (Decision::default(), std::mem::take(&mut self.waits));
         for (name, pair) in view.state.pairs() {
@@ -60,7 +63,8 @@ fn current_wait(state: &ReplicatedState, pair: &PairRow) -> Option<PairWait> {
     if pair.open_hand_over().is_some() {
         return Some(PairWait::HandOver(pair.epoch));
     }
-    // A site that has lost only the nodes still sends its changes, and is left alone.
+    // A site that has only lost contact with the coordinators still replicates its changes, so it
+    // is not taken over.
     let is_silent = |side: &PairSide| {
         pair.owns_any(*side)
             && !state.is_serving(&pair.spec.sites[*side])

@@ -1,15 +1,18 @@
-//! The rate at which a standby replays its backlog, from its reports.
+//! Estimates from a standby's reports how fast it replays its WAL backlog, and detects stalled
+//! replay.
 
 use crate::role::observe::{Observation, ServerRunState};
 use crate::time::ClockReading;
 
-/// A standby that is this far behind is reported, and commits that wait for it stall: four segments.
+/// Lag at which a standby is reported as lagging, and commits that wait for it stall. It equals
+/// four WAL segments.
 pub(super) const LAGGING_BYTES: u64 = 64 << 20;
-/// A smaller backlog is WAL on its way, and says nothing about the rate.
+/// Smallest backlog used to measure the replay rate. Anything less is just WAL in transit.
 const MIN_BACKLOG_BYTES: u64 = 1 << 20;
-/// A rate needs this much time.
+/// Shortest measurement that yields a replay rate.
 const MIN_MEASUREMENT_MS: u64 = 1_000;
-/// The rate is that of the last one or two such periods. One record can take PostgreSQL many seconds.
+/// The replay rate is averaged over the last one or two periods of this length, because a single
+/// WAL record can take many seconds to replay.
 const RATE_PERIOD_MS: u64 = 30_000;
 
 /// A replay that has not advanced for this long, although there is WAL to replay, has stalled.
@@ -18,13 +21,14 @@ const STALLED_AFTER_MS: u64 = 2_000;
 /// How long a standby needs for the WAL that it has received and not replayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReplayTime {
-    /// So many milliseconds at its recent rate.
+    /// Estimated milliseconds at the standby's recent replay rate.
     Ms(u64),
-    /// Its replay has stalled, or it has a large backlog and no rate yet.
+    /// The replay has stalled, or the backlog is large and no rate has been measured yet.
     Unknown,
 }
 
-/// A standby that has a backlog of any size, since its replay last advanced.
+/// Detects stalled replay, by remembering when the replay position of a standby with a backlog last
+/// advanced.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplayStallDetector {
     replayed: ReplaySample,
@@ -33,7 +37,8 @@ pub(super) struct ReplayStallDetector {
 }
 
 impl ReplayStallDetector {
-    /// The state after this report; `None`: the instance has no backlog.
+    /// Returns the detector's state after the report `seen`, or `None` if the instance has no
+    /// replay backlog.
     pub fn after_report(
         before: Option<&Self>,
         seen: &Observation,
@@ -54,10 +59,11 @@ impl ReplayStallDetector {
     }
 }
 
-/// A replayed position, and when it was reported.
+/// A replayed LSN, and the time at which it was reported.
 type ReplaySample = (u64, ClockReading);
 
-/// The progress of one standby since it has had a backlog.
+/// Samples of one standby's replay position since its backlog appeared, from which the replay rate
+/// is estimated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplayRate {
     older: ReplaySample,
@@ -66,7 +72,8 @@ pub(super) struct ReplayRate {
 }
 
 impl ReplayRate {
-    /// The progress after this report; `None`: the instance has no backlog.
+    /// Returns the samples after adding the report `seen`, or `None` if the instance has no
+    /// significant replay backlog.
     pub fn after_report(
         before: Option<&Self>,
         seen: &Observation,
@@ -86,7 +93,8 @@ impl ReplayRate {
         })
     }
 
-    /// The time for so many bytes; `None`: there is no rate yet, or no progress.
+    /// Estimates the time needed to replay `bytes` of WAL. Returns `None` if no rate has been
+    /// measured yet, or replay has made no progress.
     pub fn estimate_ms(&self, bytes: u64) -> Option<u64> {
         let (done, ms) =
             (self.last.0.saturating_sub(self.older.0), self.last.1.since(self.older.1).as_ms());

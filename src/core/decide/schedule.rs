@@ -1,4 +1,5 @@
-//! Switchovers that wait for their time. One that cannot begin in its window is dropped, with the reason.
+//! Starts scheduled switchovers when their time window opens. A switchover that cannot start within
+//! its window is dropped, and the reason is recorded.
 
 use super::Decision;
 use super::health::{LeaderTenure, ServiceHealth};
@@ -8,12 +9,13 @@ use crate::command::{StateCommand, WindowCommand};
 use crate::reason;
 use crate::state::windows::WindowKind;
 
-/// The leader's memory between looks.
+/// Starts or drops scheduled switchovers on the Raft leader.
 #[derive(Clone, Debug, Default)]
 pub struct SwitchoverScheduler(LeaderTenure);
 
 impl SwitchoverScheduler {
-    /// What to propose now. The caller waits for these proposals before it looks again.
+    /// Returns the commands that start or drop scheduled switchovers. The caller waits for their
+    /// results before calling again.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let mut decision = Decision::default();
         if !self.0.is_warmed_up(view) {
@@ -38,7 +40,7 @@ impl SwitchoverScheduler {
                 if !overrides_freeze {
                     it.check_not_frozen()?;
                 }
-                // If none is ready, the best one says what is in the way.
+                // If no candidate is ready, report the obstacle of the most preferred candidate.
                 let best = to.choose(it.spec, from, |one| it.can_switch(&one.name).is_ok());
                 let best = best.or_else(|_| to.choose(it.spec, from, |_| true))?;
                 it.can_switch(&best).map(|()| (best, it.role.epoch))

@@ -1,4 +1,5 @@
-//! Which standbys stream from the primary, as far as the agents can see it.
+//! Determines from the agents' reports which standbys stream from the primary, and which are still
+//! catching up.
 
 use super::health::ServiceHealth;
 use super::replay::LAGGING_BYTES;
@@ -8,14 +9,16 @@ use crate::role::Position;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, ServerRunState};
 
-/// A standby that lacks this much WAL by the primary's own measurement does not catch up at once.
+/// A standby counts as catching up if the primary's WAL sender shows it this many bytes behind.
 const CATCH_UP_BYTES: u64 = 8 << 20;
-/// Neither does a standby that has lacked the same WAL for this long.
+/// A standby counts as catching up if it has been missing the same WAL for this long.
 const CATCH_UP_LAG_MS: u64 = 3_000;
-/// A third of that time is enough if it lacks this much.
+/// A standby that is this many bytes behind counts as catching up after only a third of
+/// `CATCH_UP_LAG_MS`.
 const NOTABLE_LAG_BYTES: u64 = 1 << 20;
 
-/// Whether the agent cannot open a session. It may then see no stream where there is one.
+/// True if the agent cannot log in to its PostgreSQL server. Its report may then omit a replication
+/// stream that exists.
 pub(super) fn is_login_blocked(seen: &Observation) -> bool {
     let kinds = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
     kinds.into_iter().any(|kind| seen.condition(kind).is_some())
@@ -27,7 +30,8 @@ pub(super) fn is_lagging(primary: &Observation, standby: Option<&Observation>) -
 }
 
 impl<'v> ServiceHealth<'v> {
-    /// Whether a standby streams, by its own agent and by the primary's. `None`: that agent cannot tell.
+    /// Returns whether `standby` streams from the primary, first according to its own agent and
+    /// then according to the primary's agent. `None` means that the agent cannot tell.
     pub fn stream_reports(&self, standby: &InstanceName) -> [Option<bool>; 2] {
         if self.relay_of(standby).is_some() && !self.role.is_sync_member(standby) {
             return [Some(true), None];
@@ -43,7 +47,7 @@ impl<'v> ServiceHealth<'v> {
         [own, upstream]
     }
 
-    /// Whether commits may depend on this standby.
+    /// True if `standby` may be streaming from the primary, so that commits may depend on it.
     pub fn may_stream(&self, standby: &InstanceName) -> bool {
         let reports = self.stream_reports(standby);
         let runs = self
@@ -52,10 +56,12 @@ impl<'v> ServiceHealth<'v> {
         reports.contains(&Some(true)) || reports == [None; 2] && runs
     }
 
-    /// Whether a standby receives the primary's WAL now. Unlike [`Self::may_stream`], this is false as soon
-    /// as one end of the stream denies it, or the stream of the standby's relay has ended.
+    /// True if `standby` is receiving the primary's WAL now. Unlike [`Self::may_stream`], this is
+    /// false as soon as either end reports no stream, or a cascading standby's upstream stops
+    /// streaming.
     pub fn is_streaming(&self, standby: &InstanceName) -> bool {
-        // A dead host sends no FIN, so a receiver reports its stream for long after the last message.
+        // A dead host sends no TCP FIN, so a WAL receiver reports a stream long after its last
+        // message.
         let receiver = self.fresh_report(standby).and_then(|seen| seen.receiver.as_ref());
         self.may_stream(standby)
             && !self.stream_reports(standby).contains(&Some(false))
@@ -75,7 +81,8 @@ impl<'v> ServiceHealth<'v> {
         let Some(at) = own.or(by_sender) else { return false };
         let at = Position { end: sender.map_or(at.end, |it| it.flush_lsn.max(at.end)), ..at };
         let (bytes, ms) = (head.end.0.saturating_sub(at.end.0), self.behind_ms(at));
-        // Without a sender, the two positions come from reports of different ages.
+        // Without a WAL sender, the two LSNs come from reports of different ages, so the threshold
+        // is higher.
         bytes >= if sender.is_some() { CATCH_UP_BYTES } else { LAGGING_BYTES }
             || bytes > 0 && ms >= CATCH_UP_LAG_MS
             || bytes >= NOTABLE_LAG_BYTES && ms >= CATCH_UP_LAG_MS / 3
@@ -88,7 +95,8 @@ impl<'v> ServiceHealth<'v> {
         end(standby).saturating_sub(end(other)) >= NOTABLE_LAG_BYTES
     }
 
-    /// The standby through which `standby` receives the primary's WAL.
+    /// Returns the upstream standby through which `standby` receives the primary's WAL, or `None`
+    /// if it does not use cascading replication.
     pub fn relay_of(&self, standby: &InstanceName) -> Option<&'v InstanceName> {
         self.view.facts.relay_of(&self.spec.name, self.fresh_report(standby)?, self.primary)
     }

@@ -1,4 +1,5 @@
-//! Verifications that the policy asks for, and the end of those whose primary has changed.
+//! Starts the data verifications (comparisons between copies) that a service's policy requires, and
+//! aborts a running verification if the primary changes.
 
 use super::Decision;
 use super::health::{LeaderTenure, ServiceHealth};
@@ -13,18 +14,20 @@ use crate::state::verification::{Verification, VerificationOutcome};
 use crate::time::WallMs;
 use crate::verify::VerifyEffort;
 
-/// A verification that is due waits this long for all standbys to stream. After a failover, the rewound
-/// primary is the copy that most needs a comparison.
+/// How long a due verification waits for all standbys to stream. After a failover, the rewound old
+/// primary is the copy that most needs to be compared.
 const STANDBY_WAIT_MS: u64 = 600_000;
-/// The most verifications that the leader has open at a time. Services often share hosts and disks.
+/// The leader starts no verification while this many are running, because services often share
+/// hosts and disks.
 const MAX_CONCURRENT_VERIFICATIONS: usize = 4;
 
-/// The leader's memory between looks.
+/// Starts and aborts data verifications on the Raft leader.
 #[derive(Clone, Debug, Default)]
 pub struct VerificationScheduler(LeaderTenure);
 
 impl VerificationScheduler {
-    /// What to propose now. The caller waits for these proposals before it looks again.
+    /// Returns the commands that start or abort verifications. The caller waits for their results
+    /// before calling again.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let (mut decision, state) = (Decision::default(), view.state);
         let mut open = 0;
@@ -57,7 +60,8 @@ impl VerificationScheduler {
     }
 }
 
-/// Why the policy of `site` asks for a verification after `last`.
+/// Returns the effort and the reason if the policy of service `site` requires a verification now.
+/// `last` is the previous verification.
 fn due_verification(
     view: &LeaderView<'_>,
     site: &ServiceName,
@@ -76,7 +80,8 @@ fn due_verification(
         _ if every_ms == 0 => return None,
         (None, None) => (None, reason!(scheduled)),
         (None, Some(last)) => {
-            // A role change must not cost a whole interval.
+            // If a change of primary aborted the last verification, retry without waiting a whole
+            // interval.
             let wait_ms = if changed(&last) { 0 } else { every_ms };
             (Some(WallMs(last.at.0.saturating_add(wait_ms))), reason!(scheduled))
         }
@@ -88,7 +93,7 @@ fn due_verification(
     (may_begin && (all_work || waited_ms >= STANDBY_WAIT_MS)).then_some((effort, reason))
 }
 
-/// The newest failover that has granted the role, and its beginning.
+/// Returns the id and start time of the newest failover that made an instance the primary.
 fn newest_failover(view: &LeaderView<'_>, site: &ServiceName) -> Option<(Revision, WallMs)> {
     let keys = (site.clone(), Revision(0))..=(site.clone(), Revision(u64::MAX));
     view.state.operations().range(keys).rev().find_map(|((_, id), row)| {

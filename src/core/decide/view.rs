@@ -1,23 +1,26 @@
-//! The input of each of the leader's decisions about services.
+//! The input to all of the Raft leader's decisions about services.
 
 use super::facts::LeaderFacts;
 use crate::lease::skew::SkewVerdict;
 use crate::state::ReplicatedState;
 use crate::time::{ClockReading, WallMs};
 
-/// What the leader sees at one look.
+/// A snapshot on which the Raft leader bases one round of decisions: the replicated state, the
+/// agents' reports and the time.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderView<'a> {
-    /// The state, locked for reading.
+    /// The replicated state, locked for reading.
     pub state: &'a ReplicatedState,
-    /// Hot facts.
+    /// The agents' latest reports, which are kept in memory and are not in the Raft log.
     pub facts: &'a LeaderFacts,
-    /// The term in which this node leads and whose first entry it has applied; `None` otherwise.
+    /// The current Raft term, if this coordinator is the leader and has applied the term's first
+    /// entry.
     pub term: Option<u64>,
-    /// What C9 says of this node's clock.
+    /// Whether this coordinator's clock agrees with the others, under the clock skew rule (C9).
     pub skew: SkewVerdict,
-    /// This node's clock.
+    /// The current reading of this coordinator's monotonic clock.
     pub now: ClockReading,
-    /// For flap control and people.
+    /// Wall-clock time, used to limit repeated failovers and for times that operators see or
+    /// specify.
     pub wall: WallMs,
 }

@@ -1,4 +1,5 @@
-//! Where the voters are: whether they survive the loss of a zone or a region, and which of them should lead.
+//! Placement of the voting coordinators. Checks that a majority survives the loss of a zone or
+//! region, and decides when Raft leadership should move to a better-placed voter.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +10,37 @@ use crate::spec::SurvivalTarget;
 use crate::state::ReplicatedState;
 use crate::time::{ClockReading, Micros};
 
-/// A preferred voter takes over after it has been up to date for this long, without a role change.
+/// How long a better-placed voter must be up to date, with no failover or switchover in progress,
+/// before it receives the Raft leadership.
 const TRANSFER_DELAY: Micros = Micros::from_ms(30_000);
-/// The same where the leader's area is evacuated.
+/// The shorter delay before a leadership transfer when the leader's zone or region is being
+/// evacuated.
 const EVACUATION_TRANSFER_DELAY: Micros = Micros::from_ms(500);
-/// A node hands over for a preference at most this often, so a weak region cannot make the leadership swing.
+/// Minimum interval between a coordinator's leadership transfers to a better-placed voter, so that
+/// an unstable region cannot make the leadership flap.
 const TRANSFER_INTERVAL: Micros = Micros::from_ms(600_000);
-/// The same where its area is evacuated.
+/// Minimum interval between leadership transfers when the leader's zone or region is being
+/// evacuated.
 const EVACUATION_TRANSFER_INTERVAL: Micros = Micros::from_ms(10_000);
 
-/// One voter.
+/// The location and Raft status of one voting coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voter {
-    /// Its id.
     pub node: NodeId,
-    /// Where it is.
+    /// The region, zone and host of this coordinator.
     pub locality: Locality,
-    /// It is the leader.
+    /// True if this coordinator is the Raft leader.
     pub is_leader: bool,
-    /// It answers, and has the log.
+    /// True if this coordinator is reachable and its Raft log is up to date.
     pub is_current: bool,
 }
 
-/// Whether the voters outside of each zone or region are a majority.
+/// Checks that a majority of the voters remains after the loss of any one zone or region, as `goal`
+/// requires.
 ///
 /// # Errors
-/// The area whose loss would end all decisions.
+/// Describes the zone or region whose loss would end the majority, or reports that a voter has no
+/// zone or region configured.
 pub fn check_majority_survives<'a>(
     goal: SurvivalTarget,
     places: impl Iterator<Item = &'a Locality>,
@@ -65,20 +71,21 @@ pub fn check_majority_survives<'a>(
     }
 }
 
-/// How many services would need a failover if the host or the zone of a voter failed. An election would
-/// delay each of them.
+/// Counts the services that would need a failover if a voter's host or zone failed. If that voter
+/// were the Raft leader, an election would delay each of those failovers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ColocatedPrimaries {
-    /// The primaries on its host.
+    /// Number of primaries on the voter's host.
     pub host: usize,
-    /// The primaries in its zone.
+    /// Number of primaries in the voter's zone.
     pub zone: usize,
-    /// The standbys there that a failover would promote. They only choose among equals.
+    /// Number of standbys in the voter's zone that a failover would promote. Used only to break
+    /// ties.
     pub candidates: usize,
 }
 
 impl ColocatedPrimaries {
-    /// The stake of each voter.
+    /// Computes the counts for each voter.
     pub fn per_voter(state: &ReplicatedState, voters: &[Voter]) -> BTreeMap<NodeId, Self> {
         let mut all = BTreeMap::<_, Self>::new();
         for (name, role) in state.roles() {
@@ -100,15 +107,16 @@ impl ColocatedPrimaries {
         all
     }
 
-    /// Whether it is at most half of `other`. In a fleet a smaller difference comes and goes with each
-    /// switchover.
+    /// True if the host or zone count is at most half of that in `other`. With many services, a
+    /// smaller difference comes and goes with each switchover.
     fn is_far_below(self, other: Self) -> bool {
         let halves = |own: usize, others: usize| others > 0 && 2 * own <= others;
         halves(self.host, other.host) || self.host <= other.host && halves(self.zone, other.zone)
     }
 }
 
-/// The least is the best: a voter in an open area, and in the first of the `preferred` regions.
+/// Returns a sort key in which the best-placed voter is smallest: first those outside evacuated
+/// areas, then by the order of the `preferred` regions.
 fn placement_rank(
     one: &Voter,
     preferred: &[String],
@@ -118,8 +126,8 @@ fn placement_rank(
     (is_closed(&one.locality), rank.unwrap_or(usize::MAX))
 }
 
-/// The current voter that is best placed to follow a leader that stops. `None`: no current one is better
-/// placed than another.
+/// Returns the up-to-date voter that is best placed to succeed a Raft leader that is stopping, or
+/// `None` if no voter is better placed than another.
 pub fn successor(
     voters: &[Voter],
     colocated: &BTreeMap<NodeId, ColocatedPrimaries>,
@@ -133,22 +141,23 @@ pub fn successor(
     (place(&best) < place(&worst)).then_some(best.node)
 }
 
-/// When the leader hands over by itself.
+/// Decides when the Raft leader transfers its leadership to a better-placed voter.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LeaderPlacement {
-    /// The voter that is better placed, and since when it is ready.
+    /// The better-placed voter, and the time since which it has been ready to lead.
     better_voter: Option<(NodeId, ClockReading)>,
     last_transfer_at: Option<ClockReading>,
 }
 
 impl LeaderPlacement {
-    /// Whether the last decision has found a voter that is better placed.
+    /// True if the last decision found a voter that is better placed than the leader.
     pub fn has_better_voter(&self) -> bool {
         self.better_voter.is_some()
     }
 
-    /// The voter to hand over to now, and why. `voters` is empty while this node does not lead, or a role
-    /// change needs it. `preferred` has regions, the best first.
+    /// Returns the voter that should receive the Raft leadership now, with the reason. `voters` is
+    /// empty while this coordinator is not the leader, or while a failover or switchover needs it.
+    /// `preferred` lists regions, best first.
     pub fn decide(
         &mut self,
         voters: &[Voter],
@@ -159,8 +168,9 @@ impl LeaderPlacement {
         self.decide_avoiding_primaries(voters, &BTreeMap::new(), preferred, is_closed, now)
     }
 
-    /// The same, and the leader also leaves primaries for a voter of its own region. It does that only while
-    /// all voters are current: without a spare one, the loss of any voter ends all failovers.
+    /// Like `decide`, but also moves the leadership away from primaries, to a voter in the same
+    /// region. That happens only while all voters are up to date: without a spare voter, losing any
+    /// voter stops all failovers.
     pub fn decide_avoiding_primaries(
         &mut self,
         voters: &[Voter],

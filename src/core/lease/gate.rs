@@ -1,31 +1,38 @@
-//! C5: which renewals a node passes on. One gate per session on one client stream.
+//! Decides which lease renewals a coordinator forwards to the Raft log, under the stale renewal
+//! rule (C5).
 //!
-//! This guards liveness, not safety. Over a link that is dead in one direction, renewals of a
-//! client could still arrive. The client would keep its leases in the log while its own clock (C1)
-//! has long run out, and no other client could take over.
+//! A renewal is rejected if it was queued for more than half its TTL, or if its client has
+//! evidently stopped receiving acknowledgements. This protects liveness, not safety. Over a link
+//! that has failed in one direction, a client's renewals would keep arriving. The coordinators
+//! would keep its leases alive long after the client had stopped acting on them, and no other
+//! client could take over.
 //!
-//! The gate must not hold up a sound link for more than one resend.
+//! There is one gate per session and client stream. On a healthy link, the gate must cost at most
+//! one resend.
 
 use crate::id::RenewalNumber;
 use crate::time::{ClockReading, Micros};
 
-/// Acknowledgements remembered until they are two intervals old. They are noted at most every half
-/// interval, so four reach back two intervals whatever the client's pace.
+/// Number of recent acknowledgements that the gate remembers until they are two renewal intervals
+/// old. At most one is recorded per half interval, so four cover two intervals however often the
+/// client renews.
 const MAX_RECENT_ACKS: usize = 4;
 
-/// What to do with a renewal.
+/// Whether a coordinator forwards a lease renewal, or why it does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewalGateVerdict {
-    /// Pass it on.
+    /// Forward the renewal to the Raft log.
     Pass,
-    /// It waited longer than ttl/2: answer RESEND.
+    /// The renewal was queued for more than half its TTL. The coordinator replies `RESEND`.
     TooOld,
-    /// The client has not seen what this node told it two intervals ago: answer RESEND.
+    /// The client has not seen an acknowledgement that was sent over two renewal intervals ago, so
+    /// the link appears to work in one direction only. The coordinator replies `RESEND`.
     HalfDead,
 }
 
-/// Whether a renewal that was received at `received` extends nothing any more at `now` (first
-/// sentence of C5). Every queue asks this when it hands renewals on, the leader's too.
+/// Returns true if a renewal has been queued for more than half its TTL, and so must not extend a
+/// lease, under the stale renewal rule (C5). Every queue checks this before forwarding a renewal,
+/// including the Raft leader's.
 pub fn is_renewal_too_old(received: ClockReading, now: ClockReading, ttl_ms: u64) -> bool {
     now.since(received) > Micros(Micros::from_ms(ttl_ms).0 / 2)
 }
@@ -36,22 +43,24 @@ struct SentAck {
     sent_at_us: u64,
 }
 
-/// The gate of one session on one stream. A new stream gets a new gate: what went lost on the old
-/// one says nothing about this one.
+/// Filters the lease renewals of one session on one client stream. A new stream gets a new gate,
+/// because messages lost on the old stream say nothing about the new one.
 #[derive(Clone, Debug)]
 pub struct RenewalGate {
     ttl_ms: u64,
     renew_interval_us: u64,
-    /// When this node last said anything on this session; `None`: not yet on this stream.
+    /// When this coordinator last replied to a renewal of this session. `None` if it has not yet
+    /// replied on this stream.
     last_reply_at_us: Option<u64>,
-    /// Newest acknowledgement that is more than two intervals old.
+    /// The newest recorded acknowledgement that was sent over two renewal intervals ago. A client
+    /// on a working link must have seen it by now.
     min_expected_ack: RenewalNumber,
     recent_acks: [SentAck; MAX_RECENT_ACKS],
     recent_count: usize,
 }
 
 impl RenewalGate {
-    /// A gate for a session on a stream just opened.
+    /// Creates the gate for a session on a newly opened stream.
     pub fn new(ttl_ms: u64, renew_interval_ms: u64) -> Self {
         Self {
             ttl_ms,
@@ -63,8 +72,8 @@ impl RenewalGate {
         }
     }
 
-    /// Judges a renewal that names `acked` as the newest acknowledgement its client has seen, was
-    /// read from the stream at `received`, and would be passed on at `now`.
+    /// Decides whether to forward a renewal at `now`. `acked` is the newest acknowledgement that
+    /// the client says it has seen, and `received` is when the renewal was read from the stream.
     pub fn check_renewal(
         &mut self,
         acked: RenewalNumber,
@@ -82,7 +91,7 @@ impl RenewalGate {
         }
     }
 
-    /// The acknowledgement of `number` goes out on this stream.
+    /// Records that the acknowledgement of renewal `number` is being sent on this stream.
     pub fn record_ack_sent(&mut self, number: RenewalNumber, now: ClockReading) {
         self.age_out_acks(now);
         let sent_at_us = now.boottime_us;
@@ -96,15 +105,18 @@ impl RenewalGate {
         self.last_reply_at_us = Some(sent_at_us);
     }
 
-    /// Another answer than an acknowledgement (RESEND) goes out on this stream.
+    /// Records that a `RESEND` reply, rather than an acknowledgement, is being sent on this stream.
     pub fn record_resend_sent(&mut self, now: ClockReading) {
         self.age_out_acks(now);
         self.last_reply_at_us = Some(now.boottime_us);
     }
 
-    /// Moves acknowledgements over two intervals old into the floor; forgets everything when this
-    /// node itself was silent for that long (it was frozen, or had no leader): the client cannot
-    /// have seen what was not said.
+    /// Marks acknowledgements that are over two renewal intervals old as ones that the client must
+    /// have seen.
+    ///
+    /// If this coordinator has itself sent no reply for that long (because it was frozen, or had no
+    /// Raft leader), it forgets all acknowledgements instead, so that the client is not blamed for
+    /// the silence.
     fn age_out_acks(&mut self, now: ClockReading) {
         let now_us = now.boottime_us;
         let old = |at: u64| now_us.saturating_sub(at) > 2 * self.renew_interval_us;

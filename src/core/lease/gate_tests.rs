@@ -1,4 +1,5 @@
-//! The gate: sound links pass, half-dead ones are found out.
+//! Tests the filter for stale lease renewals. Renewals over a healthy connection pass, and a
+//! connection that delivers no replies is detected.
 
 use super::*;
 

@@ -1,49 +1,54 @@
-//! S4: how a resource refuses late requests by their epoch. Each writer names its epoch, and the
-//! resource refuses an epoch below the highest that it has seen. So a holder that was frozen
-//! between its check and its act does no harm, whatever its clock says.
+//! Lets a resource reject requests from a former lease holder, by using the epoch as a fencing
+//! token.
+//!
+//! Each request carries the writer's epoch, and the resource rejects any epoch below the highest
+//! that it has accepted. This is the stale command rule (S4). A holder that was frozen between
+//! checking its lease and writing therefore cannot overwrite its successor's work, whatever its
+//! clock says.
 
 use crate::id::Epoch;
 use crate::mutant::{Mutant, leaves_out};
 
-/// Refused: a higher epoch has acted here.
+/// Error for a request whose epoch is lower than one that the resource has already accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "epoch {given} is over: this resource has already accepted the newer epoch {highest} (fencing \
      token), so the request is refused; check who holds the lease now"
 )]
 pub struct EpochOver {
-    /// What the request carried.
+    /// The epoch that the rejected request carried.
     pub given: Epoch,
-    /// The highest that was admitted.
+    /// The highest epoch that the resource has accepted.
     pub highest: Epoch,
 }
 
-/// The highest epoch that a resource has admitted.
+/// Tracks the highest epoch that a resource has accepted, and rejects lower ones.
 ///
-/// A resource whose effects outlive its process keeps [`EpochGuard::highest`] with them, in the same
-/// transaction, and begins with [`EpochGuard::since`]: one that forgets it at a restart guards
-/// nothing.
+/// If the resource's data outlives its process, store [`EpochGuard::highest`] in the same
+/// transaction as the data, and restore it with [`EpochGuard::since`]. Otherwise the resource would
+/// accept a former holder's requests again after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EpochGuard {
     highest: Epoch,
 }
 
 impl EpochGuard {
-    /// A resource on which no epoch has acted yet.
+    /// Creates a guard for a resource that has not accepted any epoch yet.
     pub const fn new() -> Self {
         Self { highest: Epoch::NONE }
     }
 
-    /// A resource on which this epoch was the highest to act.
+    /// Creates a guard for a resource that has already accepted epochs up to `highest`.
     pub const fn since(highest: Epoch) -> Self {
         Self { highest }
     }
 
-    /// Admits a request under `epoch`, and everything below it never again. The same epoch may act
-    /// any number of times.
+    /// Accepts a request with `epoch`, and rejects all lower epochs from then on. The same epoch
+    /// can be accepted any number of times.
     ///
     /// # Errors
-    /// [`EpochOver`] when a higher epoch was admitted before: nothing may be done for this request.
+    /// Returns [`EpochOver`] if a higher epoch was accepted before. The caller must not carry out
+    /// the request.
     pub fn admit(&mut self, epoch: Epoch) -> Result<(), EpochOver> {
         if epoch < self.highest && !leaves_out(Mutant::GuardCompares) {
             return Err(EpochOver { given: epoch, highest: self.highest });
@@ -52,7 +57,7 @@ impl EpochGuard {
         Ok(())
     }
 
-    /// The highest epoch that was admitted.
+    /// Returns the highest epoch accepted so far.
     pub const fn highest(&self) -> Epoch {
         self.highest
     }

@@ -1,13 +1,18 @@
-//! C1: until when a holder may act, counted from the first transmission of exactly the renewal
-//! that was acknowledged.
+//! Computes until when a lease holder may act, and when its next renewal is due.
 //!
-//! It must never say "held" at an instant at which the cluster may already have given the lease to
-//! another (S5): every doubt (unknown number, late answer, reading out of order) makes it shorter.
+//! Under the early holder expiry rule (C1), a lease counts from when the acknowledged renewal was
+//! first sent. Counting from the arrival of a slow acknowledgement would let the holder keep acting
+//! after the coordinators had reassigned the lease, which would break lease exclusivity (S5). For
+//! the same reason, an unknown renewal number, a late response or an out-of-order clock reading
+//! never lengthens the lease.
 //!
-//! What a client does with it: [`HolderClock::next`] when [`HolderClock::due_at`] is reached, send
-//! that, [`HolderClock::answered`] with what came back; before each act on the resource
-//! [`HolderClock::is_held`]; and stop acting, without being told, at
-//! [`HolderClock::valid_until`].
+//! A client uses the clock as follows:
+//!
+//! 1. When [`HolderClock::next_renewal_at`] is reached, it sends the renewal from
+//!    [`HolderClock::next_renewal`].
+//! 2. It passes the response to [`HolderClock::handle_reply`].
+//! 3. It checks [`HolderClock::is_held`] before each action on the resource.
+//! 4. It stops acting at [`HolderClock::valid_until`], without waiting for any message.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,90 +23,99 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reply::RenewalOutcome;
 use crate::time::{ClockReading, Micros};
 
-/// Q6: the longest time between two renewals at [`Pace::Rare`].
+/// Longest interval between two renewals of an idle standby whose status reports keep its session
+/// alive, under the standby session keepalive rule (Q6).
 pub const IDLE_STANDBY_RENEW_INTERVAL: Micros = Micros::from_ms(9_340);
 
-/// Transmissions remembered. At ten renewals per ttl this is six ttls: an answer to an older one
-/// could not make the lease valid any more.
+/// Maximum number of unacknowledged renewals whose send time is remembered. At ten renewals per TTL
+/// this covers six TTLs, so a response to an older renewal could no longer extend the lease.
 const MAX_PENDING_RENEWALS: usize = 64;
-/// Epochs given up one by one that are remembered; beyond that everything below the oldest is over.
+/// Maximum number of resigned epochs that are remembered individually. When the oldest is dropped,
+/// it and all earlier epochs count as ended.
 const MAX_RESIGNED_EPOCHS: usize = 1_024;
 
-/// What a session is, as its opening was answered.
+/// The identity and timing parameters of a lease holder's session, fixed when the session is
+/// opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HolderSession {
-    /// Its id.
     pub session: SessionId,
-    /// Which start of this client opened it.
+    /// Identifies the run of the client process that opened the session.
     pub nonce: Nonce,
-    /// [`Incarnation::counter`](crate::id::Incarnation::counter) of the answer's stamp; epochs of
-    /// any other are never held.
+    /// The cluster incarnation ([`Incarnation::counter`](crate::id::Incarnation::counter)) in which
+    /// the session was opened. The session never holds an epoch of another incarnation.
     pub incarnation: u64,
-    /// How long the cluster waits without a renewal, in milliseconds.
+    /// How long the coordinators keep the session without a renewal, in milliseconds.
     pub ttl_ms: u64,
-    /// How often to renew, in milliseconds.
+    /// Interval between two renewals, in milliseconds.
     pub renew_interval_ms: u64,
-    /// How long this client needs to stop acting, in milliseconds.
+    /// Time that the client needs to stop acting, in milliseconds. It is subtracted from the lease.
     pub fence_budget_ms: u64,
 }
 
-/// What came back for a renewal.
+/// A coordinator's response to a lease renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewalReply {
-    /// A committed entry judged it.
+    /// The renewal was committed to the Raft log, with this result.
     Outcome(RenewalOutcome),
-    /// The node did not pass it on (C5): send a new one.
+    /// The coordinator did not forward the renewal, under the stale renewal rule (C5). The client
+    /// must send a new one.
     Resend,
 }
 
-/// Why everything of this session is over.
+/// The reason why a session, and every lease that it held, has permanently ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoidReason {
-    /// The cluster says that the session is not open.
+    /// The coordinators report that the session is not open.
     SessionGone,
-    /// Another start of this client owns it.
+    /// Another run of this client now owns the session.
     NonceStale,
-    /// The machine was rebooted, restored or cloned: its readings mean nothing any more.
+    /// The machine was rebooted, restored or cloned, so its earlier clock readings are meaningless.
     ClockChanged,
-    /// The cluster was restored or recovered.
+    /// The coordinator cluster was restored or recovered, which began a new incarnation.
     IncarnationChanged,
-    /// This clock differs from a majority of the nodes' (C9).
+    /// The client's clock disagrees with a majority of the coordinators. See the clock skew rule
+    /// (C9).
     ClockDiffers,
-    /// The client closed it.
+    /// The client closed the session.
     Closed,
 }
 
-/// What may be said of one epoch.
+/// Whether a session may currently act as the lease holder of a given epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EpochStatus {
-    /// No acknowledged renewal has named it yet (C8): wait, do not act.
+    /// No acknowledged renewal has confirmed the grant of this epoch yet. The client must not act
+    /// until one does, under the grant confirmation rule (C8).
     Unconfirmed,
-    /// Act, until [`HolderClock::valid_until`].
+    /// The client may act until [`HolderClock::valid_until`].
     Held,
-    /// It was given up, or its time ran out; it never comes back. If the cluster still shows this
-    /// session as the holder, resign, then campaign anew.
+    /// The epoch was resigned or has expired, and never becomes valid again. If the coordinators
+    /// still list this session as the holder, the client must resign and then campaign again.
     Over,
 }
 
-/// When renewals are due.
+/// How often a lease holder renews its session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RenewalRate {
-    /// At the interval of the session.
+    /// Renew at the session's normal interval.
     #[default]
     Usual,
-    /// Sooner.
+    /// Renew at an eighth of the normal interval.
     Soon,
-    /// Not before then: the lease grows old meanwhile.
+    /// Do not renew before this time, so that the remaining lease time runs down.
     Rest(ClockReading),
-    /// Less than half as often, for a session that holds nothing and expects no grant. If such a session
-    /// expires, its client only has to open another one.
+    /// Renew less than half as often as normal. This is for a session that holds no lease and
+    /// expects none: if it expires, the client only has to open a new one.
     Idle,
-    /// With each report of a resting agent, and after this long at the latest.
+    /// Renew together with each status report of an idle agent, and at the latest after this
+    /// interval (at most half the TTL).
     Seldom(Micros),
-    /// The same, for a holder whose lapse cannot come to prove anything. It compares its clock rarely (Q7).
+    /// Like [`RenewalRate::Seldom`], for a primary whose lease expiry can never count as proof that
+    /// it has stopped. Such a primary also compares its clock less often, under the idle clock
+    /// check rule (Q7).
     Unproving(Micros),
-    /// For a standby whose reports keep its session (Q6). It renews as at [`Pace::Seldom`] until its newest
-    /// renewal is acknowledged, and then after [`RARE_INTERVAL`].
+    /// For an idle standby whose status reports keep its session alive, under the standby session
+    /// keepalive rule (Q6). It renews as for [`RenewalRate::Seldom`] until its newest renewal is
+    /// acknowledged, and then waits for [`IDLE_STANDBY_RENEW_INTERVAL`].
     Rare(Micros),
 }
 
@@ -109,46 +123,60 @@ pub enum RenewalRate {
 struct RenewalTransmission {
     number: RenewalNumber,
     sent_at: ClockReading,
+    /// Revision of the newest grant that the client knew of, and included in this renewal.
     known_grant: Revision,
 }
 
-/// The holder's clock of one session.
+/// The client's side of one session: tracks its renewals, and computes which epochs it holds and
+/// until when.
 #[derive(Clone, Debug)]
 pub struct HolderClock {
     session: HolderSession,
+    /// How long a renewal lets the client act: the TTL, minus the clock drift margin and the time
+    /// needed to stop.
     usable_ttl: Micros,
-    /// First transmissions not yet known to be outdated, by rising number.
+    /// The renewals that may still be acknowledged, with the time when each was first sent, in
+    /// ascending order of number.
     pending_renewals: VecDeque<RenewalTransmission>,
     last_number: RenewalNumber,
     last_sent_at: Option<ClockReading>,
-    /// The transmission the validity counts from; only ever replaced by a later one.
+    /// The acknowledged renewal from which the lease currently counts. It is replaced only by a
+    /// renewal that was sent later.
     base_renewal: Option<RenewalTransmission>,
     last_acked: RenewalNumber,
-    /// Highest grant heard of; what the next renewal names.
+    /// Revision of the newest grant that the client has learned of. The next renewal includes it,
+    /// to confirm that grant.
     known_grant: Revision,
-    /// Highest grant that the log has said it gave to this very session. Another one of the same client
-    /// may be the lease's: naming its grant here is taken, and confirms nothing.
+    /// Revision of the newest grant that the coordinators have reported as made to this very
+    /// session. A grant may belong to another session of the same client. The coordinators accept a
+    /// renewal that includes such a grant, but that confirms nothing.
     session_grant: Revision,
-    /// Highest grant an acknowledged renewal has named: those up to here are confirmed.
+    /// Revision of the newest grant that an acknowledged renewal has confirmed. All earlier grants
+    /// count as confirmed too.
     confirmed_grant: Revision,
-    /// Everything up to here is over (latch).
+    /// All grants up to this revision have ended permanently. The value never decreases.
     ended_through: Revision,
     resigned_grants: BTreeSet<Revision>,
-    /// Highest reading seen on each clock: threads may hand readings in out of order.
+    /// The highest value seen on each of the two clocks. It is kept because threads may pass in
+    /// readings out of order.
     latest_reading: ClockReading,
+    /// True if the next renewal is due after an eighth of the normal interval, as after a `RESEND`
+    /// reply.
     is_due_soon: bool,
-    /// The next renewal does not wait at all.
+    /// True if the next renewal is due immediately.
     is_due_now: bool,
     renewal_rate: RenewalRate,
-    /// The newest renewal was acknowledged at [`Pace::Rare`], and no node has warned since.
+    /// True if an idle standby may wait for `IDLE_STANDBY_RENEW_INTERVAL` before it renews: its
+    /// newest renewal was acknowledged, and no coordinator has reported an unreachable peer since.
     can_renew_rarely: bool,
-    /// Until when the holder takes it that its reports keep the session. No right rests on this.
+    /// Until when the client assumes that its status reports keep the session alive. This never
+    /// extends a lease.
     kept_alive_until: Option<ClockReading>,
     void_reason: Option<VoidReason>,
 }
 
 impl HolderClock {
-    /// A clock for a session just opened; nothing is held.
+    /// Creates the clock for a newly opened session, which holds no lease yet.
     pub fn new(session: HolderSession, rules: ClockMargins) -> Self {
         let max_drift_ppm = if leaves_out(Mutant::HolderMargin) { 0 } else { rules.max_drift_ppm };
         let budget_ms = if leaves_out(Mutant::FenceBudget) { 0 } else { session.fence_budget_ms };
@@ -177,13 +205,15 @@ impl HolderClock {
         }
     }
 
-    /// The session this clock belongs to.
     pub fn session(&self) -> &HolderSession {
         &self.session
     }
 
-    /// The renewal to send now, with a new number. `now` must be read *before* the first byte can
-    /// leave; the same renewal may go out again on another connection, it keeps this instant.
+    /// Returns the renewal to send now, with a new number.
+    ///
+    /// `now` must be read *before* the first byte can be sent, because the lease will count from
+    /// that time. If the same renewal is sent again on another connection, it keeps its original
+    /// time.
     pub fn next_renewal(&mut self, now: ClockReading) -> Renewal {
         self.last_number = RenewalNumber(self.last_number.0 + 1);
         let sent = RenewalTransmission {
@@ -208,9 +238,11 @@ impl HolderClock {
         }
     }
 
-    /// When the next renewal is due; `None` once the session is void. It is due at once after a
-    /// new grant, because the holder may not act before its answer (C8). After a request to resend it
-    /// is due soon, but never in a hot loop.
+    /// Returns when the next renewal is due, or `None` once the session has ended.
+    ///
+    /// After a new grant a renewal is due immediately, because the grant confirmation rule (C8)
+    /// forbids the holder to act before that renewal is acknowledged. After a `RESEND` reply it is
+    /// due after a short delay, which avoids a busy loop.
     pub fn next_renewal_at(&self) -> Option<ClockReading> {
         if self.void_reason.is_some() {
             return None;
@@ -238,8 +270,12 @@ impl HolderClock {
         Micros::from_ms(self.session.renew_interval_ms.max(1))
     }
 
-    /// The client sends another message at `now`. A renewal that is due within half an interval becomes
-    /// due at once, so that both share a packet. At [`Pace::Seldom`] each one does. Returns whether it did.
+    /// Makes the next renewal due immediately if it can share a packet with another message that
+    /// the client sends at `now`. Returns true if it did.
+    ///
+    /// This applies to a renewal that is due within half an interval anyway. An idle agent renews
+    /// with every message, unless it is a standby that is waiting for
+    /// [`IDLE_STANDBY_RENEW_INTERVAL`].
     pub fn piggyback_renewal(&mut self, now: ClockReading) -> bool {
         let soon = now.plus(Micros(self.renew_interval().0 / 2));
         let with_each = self.is_idle_polling() && !self.can_renew_rarely;
@@ -248,12 +284,14 @@ impl HolderClock {
         goes
     }
 
-    /// Whether it renews at [`Pace::Idle`].
+    /// Returns true if the session renews at [`RenewalRate::Idle`], the rate for a session that
+    /// holds no lease and expects none.
     pub fn is_idle(&self) -> bool {
         self.renewal_rate == RenewalRate::Idle
     }
 
-    /// Whether it renews at a pace of a resting agent.
+    /// Returns true if the session renews at one of the reduced rates that an agent uses during
+    /// idle polling.
     pub fn is_idle_polling(&self) -> bool {
         matches!(
             self.renewal_rate,
@@ -261,35 +299,37 @@ impl HolderClock {
         )
     }
 
-    /// The pace in force.
     pub fn renewal_rate(&self) -> RenewalRate {
         self.renewal_rate
     }
 
-    /// Renews at this pace from now on. Returns whether that is another one.
+    /// Sets the renewal rate. Returns true if the rate changed.
     pub fn set_renewal_rate(&mut self, rate: RenewalRate) -> bool {
         let is_other = std::mem::replace(&mut self.renewal_rate, rate) != rate;
         self.can_renew_rarely &= !is_other;
         is_other
     }
 
-    /// A node misses another one, which may be the node that takes the reports. Only a renewal shows that.
+    /// Makes an idle standby renew soon, after a coordinator has reported that it cannot reach
+    /// another coordinator. The unreachable one may be the coordinator that receives this standby's
+    /// reports, and only a renewal can test that.
     pub fn handle_coordinator_warning(&mut self) {
         self.can_renew_rarely = false;
     }
 
-    /// Until when the holder takes it that the nodes hear it. It gives no right: see [`Self::valid_until`].
+    /// Returns until when the client assumes that the coordinators keep its session alive. This is
+    /// no permission to act: use [`Self::valid_until`] for that.
     pub fn session_alive_until(&self) -> Option<ClockReading> {
         let kept = self.kept_alive_until.filter(|_| self.void_reason.is_none());
         [self.valid_until(), kept].into_iter().flatten().reduce(ClockReading::later)
     }
 
-    /// Until when the lease would last by a renewal that is sent at `now`.
+    /// Returns until when the lease would be valid if a renewal sent at `now` were acknowledged.
     pub fn valid_until_if_renewed(&self, now: ClockReading) -> ClockReading {
         now.plus(self.usable_ttl)
     }
 
-    /// The answer to renewal `number` arrived. Returns whether the validity was extended.
+    /// Processes the response to renewal `number`. Returns true if the lease was extended.
     pub fn handle_reply(
         &mut self,
         number: RenewalNumber,
@@ -299,7 +339,8 @@ impl HolderClock {
         let now = self.advance_to(now);
         match answer {
             RenewalReply::Resend => {
-                // Only the newest transmission can say that something is still to be done.
+                // Resend only if the rejected renewal is the newest. Otherwise a newer one has
+                // already been sent.
                 self.is_due_soon |= number == self.last_number;
                 false
             }
@@ -308,9 +349,9 @@ impl HolderClock {
                 self.session_grant = self.session_grant.max(grant);
                 self.extend(number, now)
             }
-            // Not this number but `have` was applied: the very same entry of the log that its own
-            // answer would have reported, which may have been lost on the way. Of what was given to
-            // this session by then nothing is known but by other answers.
+            // The coordinators have already applied renewal `have`, whose own response may have
+            // been lost. Treat this as its acknowledgement. Unlike that response, this one does not
+            // say which grants the session had received.
             RenewalReply::Outcome(RenewalOutcome::NumberStale { have }) => self.extend(have, now),
             RenewalReply::Outcome(RenewalOutcome::SessionGone) => {
                 self.invalidate(VoidReason::SessionGone);
@@ -325,8 +366,8 @@ impl HolderClock {
 
     fn extend(&mut self, number: RenewalNumber, now: ClockReading) -> bool {
         let Ok(at) = self.pending_renewals.binary_search_by_key(&number, |sent| sent.number) else {
-            // Never sent, or so long ago that it proves nothing: without its instant of
-            // transmission no deadline can be derived.
+            // This renewal was never sent, or is too old to matter. Without its send time, no
+            // deadline can be computed.
             return false;
         };
         let sent = self.pending_renewals[at];
@@ -335,7 +376,8 @@ impl HolderClock {
         if self.void_reason.is_some() || now.since(sent.sent_at) >= self.usable_ttl {
             return false;
         }
-        // No report keeps a session that has named a grant, as that of a former primary may have.
+        // Status reports do not keep a session alive once it has included a grant in a renewal, as
+        // a former primary's session may have.
         let is_kept =
             matches!(self.renewal_rate, RenewalRate::Rare(_)) && self.known_grant == Revision(0);
         if is_kept && number == self.last_number {
@@ -350,13 +392,15 @@ impl HolderClock {
         if rises {
             self.base_renewal = Some(sent);
         }
-        // What was named counts even if the readings did not rise: `base` then ends sooner. It counts as
-        // the log counts it: not beyond what this session was given (C8).
+        // The renewal confirms its grant even if its clock readings were out of order. The lease
+        // then still counts from the previous renewal. As in the coordinators' grant confirmation
+        // rule (C8), only grants made to this session are confirmed.
         self.confirmed_grant = self.confirmed_grant.max(sent.known_grant.min(self.session_grant));
         rises
     }
 
-    /// A grant was heard of (answer to a campaign, watch). The next renewal names it.
+    /// Records a grant that the client learned of from a campaign response or a watch. The next
+    /// renewal includes the grant, to confirm it.
     pub fn record_grant(&mut self, epoch: Epoch) {
         if epoch.incarnation == self.session.incarnation {
             self.record_grant_revision(epoch.revision);
@@ -370,7 +414,8 @@ impl HolderClock {
         }
     }
 
-    /// Until when acting is allowed if nothing more is heard; `None`: not at all. It only rises.
+    /// Returns until when the holder may act if no further renewal is acknowledged, or `None` if it
+    /// may not act at all. The returned time never moves earlier.
     pub fn valid_until(&self) -> Option<ClockReading> {
         match self.void_reason {
             Some(_) => None,
@@ -378,25 +423,27 @@ impl HolderClock {
         }
     }
 
-    /// When the renewal was sent from which [`Self::valid_until`] counts.
+    /// Returns the send time of the renewal from which [`Self::valid_until`] counts, or `None` if
+    /// there is no such renewal.
     pub fn renewed_at(&self) -> Option<ClockReading> {
         self.base_renewal.map(|base| base.sent_at)
     }
 
-    /// Whether this session may act under `epoch` at `now`. The epoch must have been granted to
-    /// this session; whether it was, only the cluster's answer can tell.
+    /// Returns true if this session may act as the lease holder of `epoch` at `now`. The caller
+    /// must know from the coordinators' response that the epoch was granted to this session.
     ///
-    /// `now` must be read before the act it decides about; an act that takes longer than the fence
-    /// budget must ask again.
+    /// Read `now` before the action that depends on the result. An action that takes longer than
+    /// `fence_budget_ms` must check again.
     pub fn is_held(&mut self, now: ClockReading, epoch: Epoch) -> bool {
         self.epoch_status(now, epoch) == EpochStatus::Held
     }
 
-    /// What may be said of `epoch` at `now`.
+    /// Returns whether `epoch` is unconfirmed, held or ended at `now`.
     pub fn epoch_status(&mut self, now: ClockReading, epoch: Epoch) -> EpochStatus {
         self.advance_to(now);
         let grant = epoch.revision;
-        // A grant is an entry after the one that opened the session.
+        // A session's id is the revision that opened it, so any grant to this session has a higher
+        // revision.
         let ours =
             epoch.incarnation == self.session.incarnation && grant.0 > self.session.session.0;
         if self.void_reason.is_some()
@@ -412,8 +459,8 @@ impl HolderClock {
         EpochStatus::Held
     }
 
-    /// This epoch was resigned, or is about to be: it is not held from here on. To be called
-    /// *before* the resignation is sent.
+    /// Marks `epoch` as no longer held. Call this *before* sending the resignation. Otherwise the
+    /// client could still be acting when the coordinators grant the lease to another.
     pub fn mark_resigned(&mut self, epoch: Epoch) {
         self.resigned_grants.insert(epoch.revision);
         if self.resigned_grants.len() > MAX_RESIGNED_EPOCHS
@@ -423,18 +470,19 @@ impl HolderClock {
         }
     }
 
-    /// Ends everything of this session for good.
+    /// Permanently ends the session and all of its leases. The first reason given is kept.
     pub fn invalidate(&mut self, reason: VoidReason) {
         self.void_reason.get_or_insert(reason);
         self.base_renewal = None;
     }
 
-    /// Why the session is over, if it is.
+    /// Returns why the session has ended, or `None` if it has not.
     pub fn void_reason(&self) -> Option<VoidReason> {
         self.void_reason
     }
 
-    /// Notes that it is `now`, and latches what ran out: a deadline that fired never revives.
+    /// Advances the clock to `now`, and returns the latest reading. If the lease has run out, its
+    /// grants end permanently, so that a late acknowledgement cannot revive them.
     fn advance_to(&mut self, now: ClockReading) -> ClockReading {
         self.latest_reading = ClockReading {
             boottime_us: self.latest_reading.boottime_us.max(now.boottime_us),

@@ -1,4 +1,4 @@
-//! The holder's clock, step by step.
+//! Step-by-step tests of how a lease holder times its renewals and the end of its lease.
 
 use std::collections::BTreeMap;
 

@@ -1,18 +1,20 @@
-//! C2 and C3: the two clocks that every node keeps for every session.
+//! The two timers that every coordinator keeps for every session.
 //!
-//! - *not-before-expiry* (C2): until it runs out, this node must not propose to end the session's
-//!   leases. It starts when this node applied the newest renewal, so a new leader neither shortens
-//!   nor extends a lease.
-//! - *believed-live* (C3): until it runs out, this node may name the session as a holder. It starts
-//!   when a read index round was sent whose answer was below the renewal's index. The renewal was
-//!   not yet committed at that instant, so every node's C2 clock started later.
+//! - The *expiry timer* implements the late coordinator expiry rule (C2). Until it runs out, this
+//!   coordinator must not propose to expire the session's leases. It starts when this coordinator
+//!   applies the newest renewal, so a change of Raft leader neither shortens nor extends a lease.
+//! - The *liveness timer* implements the bounded staleness rule (C3). Until it runs out, this
+//!   coordinator may advertise the session as a lease holder. It starts at the send time of a Raft
+//!   read index request that returned an index below the renewal's. The renewal was not yet
+//!   committed at that time, so every coordinator's expiry timer started later.
 //!
-//! A node that replays a backlog applies old renewals late. For C2 it only waits longer. For C3 it
-//! has no round that was answered below those renewals, or only one from long ago. So it names no
-//! holder.
+//! A coordinator therefore stops advertising a holder before any coordinator can expire its lease.
+//! This is also true of a coordinator that replays a backlog and applies old renewals late. Its
+//! expiry timers only wait longer. It has no recent read index result below those renewals, so it
+//! advertises no holder.
 //!
-//! Cost: one map lookup per renewal, one heap entry per session that moves about once per ttl; no
-//! scan per tick. About 100 bytes per session.
+//! A renewal costs one map lookup. Each session takes about 100 bytes, including one heap entry
+//! that moves about once per TTL. Ticks do not scan all sessions.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -24,78 +26,91 @@ use crate::id::{Epoch, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::time::{ClockReading, Micros};
 
-/// Read index rounds remembered. A node that is further behind names no holder until it has caught
-/// up, as C3 demands.
+/// Number of read index results that are remembered. A coordinator that lags further behind
+/// advertises no lease holder until it has caught up, as the bounded staleness rule (C3) requires.
 const MAX_READ_INDEX_ROUNDS: usize = 64;
-/// Sessions looked at in one call of [`NodeClock::due`]: bounds a tick after a change of leader,
-/// when every entry of the heap is out of date. The rest comes with the next ticks.
+/// Maximum number of sessions checked in one call of [`NodeClock::take_expired_sessions`]. This
+/// bounds the work of one tick after a change of Raft leader, when every heap entry is out of date.
+/// Later ticks check the rest.
 const MAX_EXPIRY_CHECKS: usize = 20_000;
-/// A session that was reported due is reported again after this long if it is still there: its
-/// expiry was proposed and lost.
+/// Delay before an expired session that still exists is returned for expiry again, because the
+/// first proposal may have been lost.
 const EXPIRY_RETRY_INTERVAL: Micros = Micros::from_ms(500);
-/// Heap entries above twice the sessions that are tolerated before the heap is built anew.
+/// The heap of expiry checks is rebuilt when its size exceeds twice the number of sessions by more
+/// than this many entries.
 const HEAP_SLACK: usize = 1_024;
 
 #[derive(Clone, Copy, Debug)]
 struct SessionTimers {
     ttl_ms: u64,
-    /// When this node applied the newest renewal, or started.
+    /// When this coordinator applied the session's newest renewal, or when it reset its timers, as
+    /// at startup.
     applied_at: ClockReading,
-    /// q of C3 for that renewal.
+    /// A time at which the newest renewal was not yet committed. The session may be advertised as a
+    /// lease holder for just under one TTL from then. `None` if no such time is known.
     live_from: Option<ClockReading>,
-    /// The newest report that keeps the session (Q6). It only ever delays an expiry.
+    /// Time of the newest status report that keeps an idle standby's session alive, under the
+    /// standby session keepalive rule (Q6). It can only delay an expiry.
     last_keepalive_at: Option<ClockReading>,
 }
 
 impl SessionTimers {
-    /// The time that counts for an expiry.
+    /// Returns the time since the last renewal or keepalive report, whichever is more recent.
     fn time_since_activity(&self, now: ClockReading) -> Micros {
         let renewed = min_elapsed(now, self.applied_at);
         self.last_keepalive_at.map_or(renewed, |kept| renewed.min(min_elapsed(now, kept)))
     }
 }
 
-/// A read index round: when it was asked, and what it was answered.
+/// One completed Raft read index request: when it was sent, and the commit index that it returned.
 #[derive(Clone, Copy, Debug)]
 struct ReadIndexRound {
     sent_at: ClockReading,
     read_index: Revision,
 }
 
-/// The leader's word that a primary holds without a lease, and is not fenced (K9).
+/// The Raft leader's confirmation that a primary is running in failsafe mode without a lease, and
+/// is not being fenced. Coordinators then keep routing writes to it, under the failsafe write route
+/// rule (K9).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailsafeConfirmation {
-    /// The service.
     pub service: ServiceName,
-    /// The epoch of its primary.
+    /// The epoch of the service's primary.
     pub epoch: Epoch,
-    /// The ttl, less the age of the standbys' last confirmation.
+    /// How long the confirmation is valid, in milliseconds: the TTL, minus the time since the
+    /// standbys last confirmed the primary.
     pub remaining_ms: u64,
 }
 
-/// The lease clocks of one node.
+/// One coordinator's timers for all sessions. They decide when it may expire a lease, and how long
+/// it may advertise a lease holder.
 #[derive(Clone, Debug)]
 pub struct NodeClock {
     margins: ClockMargins,
-    /// Last entry these clocks have seen. Expiry names the renewal number of the state, so clocks
-    /// and state must be of one revision whenever both are asked.
+    /// Revision of the last Raft log entry that these timers have processed. An expiry proposal
+    /// takes its renewal number from the state machine, so the timers and the state must be read at
+    /// the same revision. Otherwise an old timer could expire a session that has just been renewed.
     applied_revision: Revision,
     sessions: BTreeMap<SessionId, SessionTimers>,
-    /// How many sessions have which ttl; the first key paces the read index rounds.
+    /// Number of sessions for each TTL in milliseconds. The smallest TTL determines how often read
+    /// index requests are sent.
     session_count_by_ttl: BTreeMap<u64, usize>,
-    /// Rising on both fields.
+    /// Recent read index results, in ascending order of both send time and index.
     rounds: VecDeque<ReadIndexRound>,
-    /// One entry per session (stale ones of ended sessions until they surface): the BOOTTIME at
-    /// which it is worth a look. Never later than the session really is due.
+    /// For each session, the `CLOCK_BOOTTIME` value at which to check it for expiry. That time is
+    /// never later than the actual expiry. Entries of ended sessions stay until they reach the top
+    /// of the heap.
     expiry_checks: BinaryHeap<Reverse<(u64, SessionId)>>,
-    /// Since when leases of the life before are waited for (see [`NodeClock::outlasts`]).
+    /// When this coordinator began to wait for leases from before a cluster restore or recovery to
+    /// expire. See [`NodeClock::poll_unknown_lease_expiry`].
     restore_wait_started_at: Option<ClockReading>,
-    /// The epoch of each confirmed hold, and the end of its write route.
+    /// For each service whose primary is confirmed to be in failsafe mode: the primary's epoch, and
+    /// until when writes may be routed to it.
     failsafe_routes: BTreeMap<ServiceName, (Epoch, ClockReading)>,
 }
 
 impl NodeClock {
-    /// Clocks of a node without sessions.
+    /// Creates the timers of a coordinator that has no sessions yet.
     pub fn new(margins: ClockMargins) -> Self {
         Self {
             margins,
@@ -109,8 +124,12 @@ impl NodeClock {
         }
     }
 
-    /// The state was replaced by one at revision `at`: this node started, or installed a snapshot.
-    /// Every session (id and ttl in milliseconds) counts from `now` (C2), none is believed (C3).
+    /// Resets all timers after the state machine was replaced by one at revision `at`, at startup
+    /// or from a snapshot.
+    ///
+    /// `sessions` lists each session's id and TTL in milliseconds. The times of their last renewals
+    /// are unknown, so every session gets a full TTL from `now`, and none is advertised as a lease
+    /// holder until it renews.
     pub fn reset(
         &mut self,
         at: Revision,
@@ -131,8 +150,8 @@ impl NodeClock {
         }
     }
 
-    /// This node's clock cannot be trusted for the time behind it (C9): what it counted is void.
-    /// Same as a restart of the node.
+    /// Restarts all timers from `now`, as if the coordinator had restarted. This is used when the
+    /// clock skew rule (C9) shows that the time measured so far cannot be trusted.
     pub fn restart_timers(&mut self, now: ClockReading) {
         let sessions: Vec<_> =
             self.sessions.iter().map(|(id, clock)| (*id, clock.ttl_ms)).collect();
@@ -140,9 +159,11 @@ impl NodeClock {
         self.rounds.clear();
     }
 
-    /// The entry at `index` was applied at `now`. `ttl_ms_of` looks a session's ttl up in the state
-    /// after the entry; it is called only for sessions not seen before. The caller must call this
-    /// for every entry, and still hold the lock under which it applied the entry to the state.
+    /// Updates the timers for the Raft log entry at `index`, which was applied at `now`.
+    ///
+    /// Call this for every entry, while still holding the lock under which the entry was applied to
+    /// the state machine. `ttl_ms_of` looks up a session's TTL in the state after the entry, and is
+    /// called only for new sessions.
     pub fn apply(
         &mut self,
         index: Revision,
@@ -201,7 +222,8 @@ impl NodeClock {
                 self.session_count_by_ttl.remove(&clock.ttl_ms);
             }
         }
-        // A follower never pops: sessions that come and go must not pile up here.
+        // A Raft follower never pops the heap, so rebuild it before the entries of ended sessions
+        // pile up.
         if self.expiry_checks.len() > 2 * self.sessions.len() + HEAP_SLACK {
             self.expiry_checks = self
                 .sessions
@@ -218,11 +240,13 @@ impl NodeClock {
         self.expiry_checks.push(Reverse((at.boottime_us, session)));
     }
 
-    /// A read index round that this node began at `sent` (read before the request left) was
-    /// answered with `answer`. The leader asks itself, and needs the quorum round like the others.
+    /// Records that a read index request returned the commit index `read_index`. `sent` must have
+    /// been read before the request left. The Raft leader must also confirm its own index with a
+    /// quorum, like any other coordinator.
     pub fn record_read_index(&mut self, sent_at: ClockReading, read_index: Revision) {
         while let Some(last) = self.rounds.back() {
-            // Answers that overtook each other: dropping the one asked earlier only shortens belief.
+            // The responses arrived out of order. Dropping the older request is safe, because that
+            // can only shorten the time for which a holder is advertised.
             if last.sent_at.boottime_us > sent_at.boottime_us
                 || last.sent_at.raw_us > sent_at.raw_us
             {
@@ -231,7 +255,8 @@ impl NodeClock {
             if last.read_index < read_index {
                 break;
             }
-            // Asked earlier and answered no lower: the new round serves better for every index.
+            // The stored request was sent earlier and returned an index at least as high, so the
+            // new one is better for every log entry.
             self.rounds.pop_back();
         }
         if self.rounds.len() == MAX_READ_INDEX_ROUNDS {
@@ -240,8 +265,11 @@ impl NodeClock {
         self.rounds.push_back(ReadIndexRound { sent_at, read_index });
     }
 
-    /// The leader has answered the read index round that began at `sent` with these holds (K9). An earlier
-    /// confirmation stays until it ends, because a new leader has no reports at first.
+    /// Records the primaries in failsafe mode that the Raft leader confirmed in its response to the
+    /// read index request sent at `sent`. See the failsafe write route rule (K9).
+    ///
+    /// An earlier confirmation is kept until it expires, even if this response omits it, because a
+    /// new leader has no agent reports at first.
     pub fn record_failsafe_confirmations(
         &mut self,
         sent: ClockReading,
@@ -257,7 +285,9 @@ impl NodeClock {
         }
     }
 
-    /// Whether this node may name the primary of `epoch` at `now` without believing in its lease (K9).
+    /// Returns true if the Raft leader has recently confirmed that the primary of `epoch` is in
+    /// failsafe mode. This coordinator may then advertise that primary without a live lease, under
+    /// the failsafe write route rule (K9).
     pub fn is_failsafe_confirmed(
         &self,
         service: &ServiceName,
@@ -269,27 +299,30 @@ impl NodeClock {
             .is_some_and(|(of, until)| *of == epoch && now.is_before(*until))
     }
 
-    /// q of C3 for an entry at `index`.
+    /// Returns the latest time at which the entry at `index` is known to have been uncommitted: the
+    /// send time of the newest read index request that returned a lower index.
     fn last_uncommitted_at(&self, index: Revision) -> Option<ClockReading> {
         let below = self.rounds.partition_point(|round| round.read_index < index);
         below.checked_sub(1).map(|at| self.rounds[at].sent_at)
     }
 
-    /// When the next read index round should be sent: a sixth of the smallest ttl after the latest
-    /// one was; `None` when there are no sessions. A due time in the past means now.
+    /// Returns when to send the next read index request: a sixth of the smallest TTL after the
+    /// previous one. A time in the past means immediately. `None` if there are no sessions.
     pub fn next_read_index_due(&self) -> Option<ClockReading> {
         let (ttl_ms, _) = self.session_count_by_ttl.first_key_value()?;
         let every = Micros((Micros::from_ms(*ttl_ms).0 / 6).max(1_000));
         Some(self.rounds.back().map_or(ClockReading::default(), |round| round.sent_at.plus(every)))
     }
 
-    /// Whether this node may name `session` as a holder at `now` (C3).
+    /// Returns true if this coordinator may advertise `session` as a lease holder at `now`, under
+    /// the bounded staleness rule (C3).
     pub fn is_known_live(&self, session: SessionId, now: ClockReading) -> bool {
         self.remaining_live_time(session, now).is_some()
     }
 
-    /// How much longer this node may name `session` if nothing more is heard: what a relay is told
-    /// as the most it may believe. `None`: not at all.
+    /// Returns how much longer this coordinator may advertise `session` as a lease holder without a
+    /// further renewal, or `None` if it may not now. Anything that passes this information on must
+    /// not rely on it for longer.
     pub fn remaining_live_time(&self, session: SessionId, now: ClockReading) -> Option<Micros> {
         let clock = self.sessions.get(&session)?;
         let passed = now.since(clock.live_from?);
@@ -297,8 +330,11 @@ impl NodeClock {
         (passed < length).then(|| length.saturating_sub(passed))
     }
 
-    /// Whether `session` may be that of a standby which renews rarely (Q6). The leader ends the session of a
-    /// silent one, so this is a hint for screens and requests. It must never name a holder.
+    /// Returns true if `session` was renewed recently enough to belong to an idle standby, which
+    /// renews rarely under the standby session keepalive rule (Q6).
+    ///
+    /// This is only a hint for status output and requests, based on the fact that the Raft leader
+    /// ends the session of a silent standby. It must never be used to advertise a lease holder.
     pub fn may_be_idle_standby(&self, session: SessionId, now: ClockReading) -> bool {
         self.sessions.get(&session).is_some_and(|clock| {
             now.since(clock.applied_at)
@@ -307,14 +343,17 @@ impl NodeClock {
         })
     }
 
-    /// Whether this node's C2 clock allows to propose the expiry of `session` at `now`.
+    /// Returns true if this coordinator has waited long enough to propose the expiry of `session`,
+    /// under the late coordinator expiry rule (C2).
     pub fn may_expire(&self, session: SessionId, now: ClockReading) -> bool {
         self.sessions.get(&session).is_some_and(|clock| {
             clock.time_since_activity(now) >= self.margins.extended_ttl(clock.ttl_ms)
         })
     }
 
-    /// Q6: `session` does not expire within its ttl from `at`. Belief (C3) does not change.
+    /// Postpones the expiry of `session` to at least one TTL after `at`, under the standby session
+    /// keepalive rule (Q6). This does not extend the time for which the session may be advertised
+    /// as a lease holder.
     pub fn record_keepalive(&mut self, session: SessionId, at: ClockReading) {
         if let Some(clock) = self.sessions.get_mut(&session) {
             clock.last_keepalive_at =
@@ -322,7 +361,8 @@ impl NodeClock {
         }
     }
 
-    /// Whether a session may be due by `end`. It reads only those whose look is planned by then.
+    /// Returns true if some session may have expired by `end`. Only sessions whose expiry check is
+    /// scheduled by then are examined, and the result is also true if there are too many of those.
     pub fn may_have_expiry_by(&mut self, end: ClockReading) -> bool {
         for _ in 0..MAX_EXPIRY_CHECKS {
             let first = self.expiry_checks.peek().filter(|first| first.0.0 <= end.boottime_us);
@@ -342,29 +382,33 @@ impl NodeClock {
         true
     }
 
-    /// Whether a lease of `ttl_ms` that began with the newest renewal of `session` has run out by now,
-    /// whatever the session's own ttl is (C2).
+    /// Returns true if a lease of `ttl_ms`, counted from the newest renewal of `session`, has
+    /// expired under the late coordinator expiry rule (C2). The session's own TTL is ignored.
     pub fn has_ttl_elapsed(&self, session: SessionId, ttl_ms: u64, now: ClockReading) -> bool {
         self.sessions.get(&session).is_some_and(|clock| {
             min_elapsed(now, clock.applied_at) >= self.margins.extended_ttl(ttl_ms)
         })
     }
 
-    /// Whether a lease with a ttl of `ttl_ms` that this node knows nothing of has run out by now
-    /// (C2). The count starts with the first call, and no holder renews such a lease after that. A
-    /// reset or a restart starts the count anew.
+    /// Returns true once a lease of `ttl_ms` that is unknown to this coordinator, such as one from
+    /// before a restore, must have expired. See the late coordinator expiry rule (C2).
+    ///
+    /// The wait starts at the first call, after which no holder can renew such a lease. Resetting
+    /// or restarting the timers starts the wait again.
     pub fn poll_unknown_lease_expiry(&mut self, ttl_ms: u64, now: ClockReading) -> bool {
         let since = *self.restore_wait_started_at.get_or_insert(now);
         min_elapsed(now, since) >= self.margins.extended_ttl(ttl_ms)
     }
 
-    /// Whether [`NodeClock::outlasts`] was asked before.
+    /// Returns true if the wait for leases from before a restore has begun, that is, if
+    /// [`NodeClock::poll_unknown_lease_expiry`] has been called since the last reset.
     pub fn has_started_restore_wait(&self) -> bool {
         self.restore_wait_started_at.is_some()
     }
 
-    /// At most `limit` sessions whose expiry may be proposed at `now`. One that was named is named
-    /// again after `REPORT_AGAIN` at the earliest, as long as it is there and not renewed.
+    /// Returns up to `limit` sessions whose expiry this coordinator may propose at `now`. A session
+    /// that is neither renewed nor ended is returned again, but not before `EXPIRY_RETRY_INTERVAL`
+    /// has passed.
     pub fn take_expired_sessions(&mut self, now: ClockReading, limit: usize) -> Vec<SessionId> {
         let mut due = Vec::new();
         for _ in 0..MAX_EXPIRY_CHECKS {
@@ -383,7 +427,8 @@ impl NodeClock {
                 due.push(session);
                 EXPIRY_RETRY_INTERVAL
             } else {
-                // At least a millisecond, so that a frozen raw clock cannot make this loop spin.
+                // Wait at least a millisecond, so that this loop cannot spin if the raw monotonic
+                // clock has stopped.
                 length.saturating_sub(passed).max(Micros(1_000))
             };
             self.schedule_expiry_check(session, now.plus(again));
@@ -391,17 +436,17 @@ impl NodeClock {
         due
     }
 
-    /// Last entry these clocks have seen.
+    /// Returns the revision of the last Raft log entry that these timers have processed.
     pub fn applied_revision(&self) -> Revision {
         self.applied_revision
     }
 
-    /// Sessions known to this node.
     pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
-    /// The smallest ttl of all sessions, in milliseconds.
+    /// Returns the smallest TTL of all sessions in milliseconds, or `None` if there are no
+    /// sessions.
     pub fn min_ttl_ms(&self) -> Option<u64> {
         self.session_count_by_ttl.first_key_value().map(|(ttl_ms, _)| *ttl_ms)
     }

@@ -1,4 +1,5 @@
-//! The node's clocks, step by step, and against a plain scan.
+//! Tests a coordinator's lease timers, both step by step and by comparison with a simple linear
+//! scan.
 
 use std::collections::BTreeSet;
 

@@ -1,17 +1,21 @@
-//! C9: does this machine's clock run like those of its peers? Decided from pairs of exchanges, with
-//! the round trip as the bound of what each can prove.
+//! Detects whether this machine's clock has jumped or drifted relative to its peers, for the clock
+//! skew rule (C9).
+//!
+//! A machine cannot notice by itself that its clock was paused, so it compares the time between two
+//! request-response exchanges with the time that a peer measured:
 //!
 //! ```text
-//! me    S1 ─────── R1 ................... S2 ─────── R2
-//! peer        P1                               P2
+//! local   S1 ─────── R1 ................... S2 ─────── R2
+//! peer          P1                               P2
 //! ```
-//! Between P1 and P2 at least `S2 − R1` and at most `R2 − S1` passed on my clock. What the peer's
-//! clock shows beyond that window is *proven* difference; inside it nothing is claimed, so a slow
-//! network never looks like a bad clock.
 //!
-//! A pause cannot be seen from inside; a node that differs from a majority of its peers is itself
-//! the odd one and proposes no expiry until it agrees again *and* its timers were started anew
-//! ([`NodeClock::restart`](super::NodeClock::restart)).
+//! Between the peer's readings P1 and P2, at least `S2 − R1` and at most `R2 − S1` passed on the
+//! local clock. Only the amount by which the peer's interval lies outside this range counts as a
+//! difference, so a slow network never looks like a bad clock.
+//!
+//! A coordinator that disagrees with a majority of its peers assumes that its own clock is wrong.
+//! It proposes no lease expiry until its clock agrees again *and* its timers have been restarted
+//! with [`NodeClock::restart_timers`](super::NodeClock::restart_timers).
 
 use std::collections::BTreeMap;
 
@@ -19,29 +23,33 @@ use crate::id::{NodeId, Nonce};
 use crate::limits::{CLOCK_DRIFT_ALARM_PPM, MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
 use crate::time::{ClockReading, Micros};
 
-/// Rates are compared over at least this long; shorter ones drown in the round trip.
+/// Minimum interval over which clock rates are compared. Over a shorter interval, the round-trip
+/// time hides the difference.
 const MIN_RATE_WINDOW: Micros = Micros::from_ms(5_000);
-/// After this long the reference for the rate is taken anew, so that a change shows soon.
+/// Interval after which the measurement of the clock rate starts over, so that a change in rate
+/// shows up quickly.
 const MAX_RATE_WINDOW: Micros = Micros::from_ms(60_000);
 
-/// One exchange of readings with a peer.
+/// The clock readings from one request to a peer and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockExchange {
-    /// My clock before the request left.
+    /// The local clock, read before the request was sent.
     pub sent: ClockReading,
-    /// My clock after the answer came.
+    /// The local clock, read after the response arrived.
     pub received: ClockReading,
-    /// The peer's clock, read in between.
+    /// The peer's clock, read while it handled the request.
     pub peer: ClockReading,
-    /// Which start of the peer: a restarted one is not compared with its former self.
+    /// Identifies the run of the peer's process. Readings from before and after a restart of the
+    /// peer are not compared.
     pub nonce: Nonce,
 }
 
-/// Proven difference of two clocks over the time between two exchanges.
+/// A lower bound on how far two clocks diverged between two exchanges, after allowing for network
+/// delay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ClockDivergence {
     min_difference: Micros,
-    /// The longest that can have passed on my clock.
+    /// The longest time that can have passed on the local clock between the two exchanges.
     max_elapsed: Micros,
 }
 
@@ -64,17 +72,23 @@ impl ClockDivergence {
 #[derive(Clone, Copy, Debug)]
 struct PeerClockHistory {
     last_exchange: ClockExchange,
-    /// Where the running rate window began.
+    /// The exchange at which the current measurement of the clock rate began.
     window_start: ClockExchange,
-    /// Difference since the exchange before the last one.
+    /// How far the clocks diverged between the last two exchanges.
     last_divergence: Micros,
-    /// The one before that. A pause between two peers' answers of one round shows with one of them
-    /// now and with the other a round later: a jump counts until both must have seen it.
+    /// How far the clocks diverged in the interval before the last one.
+    ///
+    /// A local pause between two peers' responses shows up with one peer now, and with the other a
+    /// round later. A jump therefore counts for two rounds, so that both peers report it at the
+    /// same time.
     previous_divergence: Micros,
-    /// The largest such difference in the running window. A rate shows in every step, a pause in
-    /// one: without this one, a pause within the margin does not look like a rate beyond rho.
+    /// The largest divergence between two consecutive exchanges in the current rate measurement.
+    ///
+    /// Drift shows in every interval, whereas a pause shows in only one. This value is subtracted
+    /// so that a tolerated pause is not mistaken for excessive drift.
     largest_divergence: Micros,
-    /// Proven rate difference of the running window, or of the one before while it is short.
+    /// Lower bound on the difference in clock rate, in parts per million. While the current
+    /// measurement is too short, this is the result of the previous one.
     drift_ppm: u64,
 }
 
@@ -90,41 +104,42 @@ fn is_jump(step: Micros) -> bool {
     step > Micros::from_ms(PAUSE_MARGIN_MS)
 }
 
-/// What C9 says.
+/// Whether this machine's clock agrees with its peers, under the clock skew rule (C9).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SkewVerdict {
-    /// No majority of the peers contradicts this clock.
+    /// At most half of the peers disagree with the local clock.
     Agrees,
-    /// A majority does: propose no expiry; a client's lease is over.
+    /// A majority of the peers disagree with the local clock. A coordinator must then propose no
+    /// lease expiry, and a client must end its lease.
     Differs {
-        /// How many peers contradict.
+        /// Number of peers that disagree with the local clock.
         disagreeing: usize,
-        /// Of how many.
+        /// Total number of peers.
         peers: usize,
     },
 }
 
-/// This machine's clock compared with its peers' (for a node: the other voters; for a client: the
-/// nodes).
+/// Compares this machine's clock with those of its peers. A coordinator's peers are the other Raft
+/// voters, and a client's peers are the coordinators.
 #[derive(Clone, Debug, Default)]
 pub struct SkewDetector {
     peers: BTreeMap<NodeId, Option<PeerClockHistory>>,
 }
 
 impl SkewDetector {
-    /// Nothing compared yet.
+    /// Creates a detector with no peers.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets the peers to compare with. What is known of a peer that stays is kept.
+    /// Sets the peers to compare clocks with. Measurements for peers that remain are kept.
     pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>) {
         let mut old = std::mem::take(&mut self.peers);
         self.peers = peers.into_iter().map(|id| (id, old.remove(&id).flatten())).collect();
     }
 
-    /// An exchange with `peer` was completed. Exchanges with one peer are made one after the other.
-    /// An exchange with a node that is no peer is ignored.
+    /// Records a completed exchange of clock readings with `peer`. Exchanges with one peer must not
+    /// overlap. An exchange with a coordinator that is not a configured peer is ignored.
     pub fn record_exchange(&mut self, peer: NodeId, exchange: ClockExchange) {
         let Some(known) = self.peers.get_mut(&peer) else { return };
         let fresh = PeerClockHistory {
@@ -145,7 +160,7 @@ impl SkewDetector {
             ClockDivergence::between(&before.last_exchange, &exchange).min_difference;
         let previous_divergence = before.last_divergence;
         if is_jump(last_divergence) {
-            // A jump is not a rate: the window starts after it.
+            // A clock jump is not drift, so start a new rate measurement after it.
             *known = Some(PeerClockHistory { last_divergence, previous_divergence, ..fresh });
             return;
         }
@@ -171,9 +186,11 @@ impl SkewDetector {
         });
     }
 
-    /// Whether a majority of the peers contradicts this clock, as of the last exchange with each. A
-    /// peer that never answered counts as not contradicting. So a node that is alone does not
-    /// abstain, but it cannot commit an expiry either.
+    /// Returns whether a majority of the peers disagree with the local clock, as of the last
+    /// exchange with each.
+    ///
+    /// A peer that has never answered counts as agreeing. An isolated coordinator may therefore
+    /// trust its clock, which is safe because it cannot commit a lease expiry without a quorum.
     pub fn verdict(&self) -> SkewVerdict {
         let disagreeing = self.peers.values().flatten().filter(|peer| peer.is_skewed()).count();
         let peers = self.peers.len();
@@ -184,17 +201,20 @@ impl SkewDetector {
         }
     }
 
-    /// Whether this machine must abstain (C9).
+    /// Returns true if a majority of the peers disagree with the local clock, so that the clock
+    /// skew rule (C9) forbids using it for leases.
     pub fn is_clock_untrusted(&self) -> bool {
         self.verdict() != SkewVerdict::Agrees
     }
 
-    /// The highest proven rate difference to any peer, in parts per million; for a metric.
+    /// Returns the largest measured difference in clock rate from any peer, in parts per million.
+    /// It is exported as a metric.
     pub fn max_drift_ppm(&self) -> u64 {
         self.peers.values().flatten().map(|peer| peer.drift_ppm).max().unwrap_or(0)
     }
 
-    /// Whether an operator should look at the clocks (0.2 %), long before leases are in danger.
+    /// Returns true if the drift from some peer exceeds 0.2%. This warns operators long before the
+    /// drift endangers leases.
     pub fn is_drift_alarming(&self) -> bool {
         self.max_drift_ppm() > CLOCK_DRIFT_ALARM_PPM
     }

@@ -1,4 +1,5 @@
-//! Clocks compared: what is proven, by how many, and for how long it counts.
+//! Tests clock skew detection: which measurements prove a skew, how many peers must disagree, and
+//! how long the result applies.
 
 use super::*;
 

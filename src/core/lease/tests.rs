@@ -1,6 +1,7 @@
-//! I14: for every clock rate within rho, every pause within the margin and every delay, a holder
-//! has stopped before any node may take its lease, and no node names it longer than that. Stated
-//! once, over a small model of real time, and shown to fail for each weakened rule.
+//! Property test of the lease holder shutdown invariant (I14), over a small model of real time. For
+//! any clock drift within the bound (rho), any pause within the margin and any delay, a holder has
+//! stopped before a coordinator may reassign its lease, and no coordinator advertises it beyond
+//! that point. The same property must fail when any one rule is weakened.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,9 +1,10 @@
-//! Which tests must notice each mutant, and the names of the mutants on a command line.
+//! Lists which test suite must detect each mutant (a deliberately disabled safety rule), and the
+//! mutants' command-line names.
 
 use super::Mutant;
 
 impl Mutant {
-    /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
+    /// The rules that the simulator and the core's tests disable, with their command-line names.
     pub const ALL: [(Self, &'static str); 127] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
@@ -134,7 +135,7 @@ impl Mutant {
         (Self::DrillLosesNothing, "drill-loses-nothing"),
     ];
 
-    /// The rules that only the fault suite leaves out (`jepsen/`).
+    /// The rules that only the fault suite (`jepsen/`) disables.
     pub const FAULT_SUITE_MUTANTS: [(Self, &'static str); 4] = [
         (Self::LogSynced, "log-synced"),
         (Self::ReadIndex, "read-index"),
@@ -142,7 +143,8 @@ impl Mutant {
         (Self::GuardCompares, "guard-compares"),
     ];
 
-    /// The rules that the core's tests of other engines notice (`decide/roles/tests/engines/mutants.rs`).
+    /// The mutants that the core's tests of non-PostgreSQL engines must detect
+    /// (`decide/roles/tests/engines/mutants.rs`).
     pub const OTHER_ENGINE_MUTANTS: [Self; 16] = [
         Self::RunningPrimaryAsks,
         Self::SparesUntold,
@@ -162,7 +164,7 @@ impl Mutant {
         Self::UnknownFirstAsks,
     ];
 
-    /// The facts without which the simulator finds an optimistic forecast
+    /// The mutants that make the failure forecast too optimistic, which the simulator must detect
     /// (`tests/sim/databases/predictions.rs`).
     pub const FORECAST_MUTANTS: [Self; 6] = [
         Self::ForecastSeesLag,
@@ -173,14 +175,16 @@ impl Mutant {
         Self::ForecastSeesWitnesses,
     ];
 
-    /// The rules that tests of a real container's fencer notice (`fencer/tests/mutants.rs`).
+    /// The mutants that tests of the fencer in a real container must detect
+    /// (`fencer/tests/mutants.rs`).
     pub const CONTAINER_MUTANTS: [(Self, &'static str); 3] = [
         (Self::SupervisorFindsNone, "keeper-finds-none"),
         (Self::SameLock, "same-lock"),
         (Self::DoubtPassesOn, "doubt-passes-on"),
     ];
 
-    /// The rules that tests of the engine notice (`engine/tests/pg/mutants.rs`, `staging/bundle.rs`).
+    /// The mutants that tests of the PostgreSQL engine must detect (`engine/tests/pg/mutants.rs`,
+    /// `staging/bundle.rs`).
     pub const ENGINE_MUTANTS: [(Self, &'static str); 4] = [
         (Self::RelayedName, "relayed-name"),
         (Self::CloneHasMark, "clone-has-mark"),
@@ -188,8 +192,8 @@ impl Mutant {
         (Self::ForeignEpochsRemoved, "foreign-epochs-removed"),
     ];
 
-    /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
-    /// others.
+    /// The mutants that the core's tests must detect (`decide/roles/tests/mutants.rs`). The
+    /// simulator must detect the rest of `ALL`.
     pub const CORE_MUTANTS: [Self; 81] = [
         Self::SourceStayedDown,
         Self::FormerPrimaryFenced,
@@ -274,7 +278,7 @@ impl Mutant {
         Self::HeldRouteByFlush,
     ];
 
-    /// The one with this name.
+    /// Returns the mutant with this command-line name.
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [
             &Self::ALL[..],

@@ -1,4 +1,5 @@
-//! Remembers which rule a thread or a process leaves out. Only tests and test builds compile this file.
+//! Stores which safety rule is disabled for a thread or a process. Only tests and test builds
+//! compile this file.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -11,17 +12,17 @@ thread_local! {
 
 static DISABLED_IN_PROCESS: OnceLock<Mutant> = OnceLock::new();
 
-/// Whether this thread leaves the rule out.
+/// True if `rule` is disabled for this thread or for the whole process.
 pub fn leaves_out(rule: Mutant) -> bool {
     DISABLED_IN_THREAD.get() == Some(rule) || DISABLED_IN_PROCESS.get() == Some(&rule)
 }
 
-/// Every thread leaves the rule out from now on. Only the first call counts.
+/// Disables `rule` for all threads from now on. Only the first call has an effect.
 pub fn leave_out_in_this_process(rule: Mutant) {
     DISABLED_IN_PROCESS.get_or_init(|| rule);
 }
 
-/// Runs `body` without this rule.
+/// Runs `body` with the rule `mutant` disabled on this thread.
 pub fn with<T>(mutant: Option<Mutant>, body: impl FnOnce() -> T) -> T {
     let before = DISABLED_IN_THREAD.replace(mutant);
     let result = body();

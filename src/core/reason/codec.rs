@@ -1,7 +1,8 @@
-//! The stored forms of a reason.
+//! The stored encodings of a reason.
 //!
-//! With numbered fields, a text is a CBOR string, and a code is the map `{code: {field: value}}`. The
-//! positional formats have room for a string only, so they get the recorded sentence.
+//! In the encoding with numbered fields, free text is a CBOR string, and a code is the map
+//! `{code: {field: value}}`. The positional encodings can store only a string, so they get the
+//! reason's frozen wording.
 
 use minicbor::data::Type;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};

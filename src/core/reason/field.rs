@@ -1,4 +1,4 @@
-//! What may stand in a field of a reason.
+//! The values that the fields of a reason can have, and the conversions from Rust types to them.
 
 use super::{Reason, sentence};
 
@@ -20,7 +20,8 @@ impl Value {
         }
     }
 
-    /// Replaces codes by their recorded sentences. A list stays a list: its template names the separator.
+    /// Replaces nested codes with text in their frozen wording. A list remains a list, because the
+    /// message template specifies its separator.
     pub(super) fn flatten(&mut self) {
         match self {
             Self::List(values) => Self::flatten_list(values),
@@ -37,7 +38,8 @@ impl Value {
     }
 }
 
-/// A type that may stand in a field. A type whose `Display` has prose gives a reason of its own.
+/// A type that can be a field of a reason. A type whose `Display` output is prose must convert to a
+/// nested reason, so that its wording can change.
 pub trait ReasonField {
     /// The stored value.
     fn value(&self) -> Value;
@@ -61,7 +63,7 @@ impl<T: ReasonField + ?Sized> ReasonField for &T {
     }
 }
 
-/// A figure that may be unknown.
+/// A number that may be unknown.
 impl ReasonField for Option<u64> {
     fn value(&self) -> Value {
         self.map_or(Value::Reason(crate::reason!(unknown)), Value::Number)
@@ -92,7 +94,8 @@ macro_rules! fields_as_number {
 
 fields_as_number!(u8, u16, u32, u64, usize);
 
-/// For names and notations, whose `Display` is part of the stored format.
+/// Implements `ReasonField` for identifiers and notations by storing their `Display` output, which
+/// thereby becomes part of the stored format.
 macro_rules! fields_as_text {
     ($($type:ty),+) => {
         $(impl $crate::reason::ReasonField for $type {
@@ -107,7 +110,8 @@ pub(crate) use fields_as_text;
 
 fields_as_text!(str, String, char, bool, i32, i64);
 
-/// For types with prose. Their method `reason` gives the field and today's sentence.
+/// Implements `ReasonField` and `Display` for types that are shown as prose, using their `reason`
+/// method.
 macro_rules! fields_as_reason {
     ($($type:ty),+) => {
         $(impl $crate::reason::ReasonField for $type {

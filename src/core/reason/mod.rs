@@ -1,13 +1,15 @@
-//! Reasons: why a command was refused, what a proof rests on, how an operation ended.
+//! Structured explanations, such as why a command was refused, what a proof is based on, or how an
+//! operation ended.
 //!
-//! A reason is a code with named fields, or a text that came from outside (an operator, an agent, an older
-//! release). The state stores codes and fields, so a better sentence changes no hash (docs/adr/0034).
+//! A reason is either a code with named fields, or free text from an operator, an agent or an older
+//! release. The replicated state stores codes and fields, so rewording a message changes no hash
+//! (docs/adr/0034).
 //!
 //! # Map
 //!
-//! - `reason!` makes one, and [`Field`] says what may stand in it.
-//! - `sentence` turns reasons into sentences. `english.txt` has today's wording.
-//! - `codec` has the stored forms.
+//! - `reason!` creates a reason, and [`ReasonField`] defines the types that its fields can have.
+//! - `sentence` renders reasons as text. `english.txt` has the current wording.
+//! - `codec` defines the stored encodings.
 
 mod codec;
 mod field;
@@ -42,10 +44,11 @@ macro_rules! reason {
     };
 }
 
-/// How deep reasons and lists may nest. The decoder refuses more, and [`Reason::coded`] makes no more.
+/// Maximum nesting depth of reasons and lists. The decoder refuses deeper nesting, and
+/// [`Reason::coded`] flattens it.
 const MAX_DEPTH: usize = 16;
 
-/// A code with fields, or a text from outside.
+/// An explanation for users: either a message code with named fields, or free text.
 #[derive(Clone)]
 pub struct Reason(ReasonRepr);
 
@@ -63,7 +66,7 @@ type Identifier = Cow<'static, str>;
 #[derive(PartialEq, Eq)]
 struct CodedReason {
     code: Identifier,
-    /// In the order of their names.
+    /// The fields, sorted by name.
     fields: Vec<(Identifier, Value)>,
 }
 
@@ -71,19 +74,20 @@ impl Reason {
     /// No reason was given.
     pub const NONE: Self = Self(ReasonRepr::Text(String::new()));
 
-    /// For [`reason!`].
+    /// Creates a reason without fields. Used by [`reason!`].
     #[doc(hidden)]
     pub const fn bare(code: &'static str) -> Self {
         Self(ReasonRepr::Bare(code))
     }
 
-    /// For [`reason!`]. A field that would nest too deeply is kept as its recorded sentence.
+    /// Creates a reason with fields. Used by [`reason!`]. A field that would nest too deeply is
+    /// stored as text in its frozen wording.
     #[doc(hidden)]
     pub fn coded<const N: usize>(code: &'static str, fields: [(&'static str, Value); N]) -> Self {
         Self::from_parts(code.into(), fields.map(|(name, value)| (name.into(), value)).into())
     }
 
-    /// A reason that came over the API. Its code may be one of a later release.
+    /// Creates a reason that was received over the API. Its code may come from a later release.
     pub fn received(code: String, fields: impl IntoIterator<Item = (String, Value)>) -> Self {
         Self::from_parts(
             code.into(),
@@ -108,7 +112,7 @@ impl Reason {
         }
     }
 
-    /// The fields, in the order of their names.
+    /// Returns the fields, sorted by name.
     pub fn fields(&self) -> impl ExactSizeIterator<Item = (&str, &Value)> {
         let fields = match &self.0 {
             ReasonRepr::Coded(coded) => &coded.fields[..],
@@ -122,7 +126,8 @@ impl Reason {
         self.fields().find_map(|(have, value)| (have == name).then_some(value))
     }
 
-    /// The wording that no release changes. The audit chain hashes it, and older releases store it.
+    /// Returns the reason in its frozen wording, which no release changes. The audit chain hashes
+    /// this text, and older releases store it.
     pub fn recorded(&self) -> Cow<'_, str> {
         match &self.0 {
             ReasonRepr::Text(text) => Cow::Borrowed(text),
@@ -132,23 +137,24 @@ impl Reason {
         }
     }
 
-    /// This reason as a release without codes holds it.
+    /// Converts this reason to plain text in its frozen wording, as a release without reason codes
+    /// stores it.
     #[must_use]
     pub fn flattened(&self) -> Self {
         self.recorded().into_owned().into()
     }
 
-    /// The text from outside, or `None` for a code.
+    /// Returns the free text, or `None` if the reason is a code.
     pub fn as_text(&self) -> Option<&str> {
         if let ReasonRepr::Text(text) = &self.0 { Some(text) } else { None }
     }
 
-    /// Whether the recorded sentence is empty.
+    /// True if the reason's frozen wording is empty.
     pub fn is_empty(&self) -> bool {
         self.recorded().is_empty()
     }
 
-    /// Whether the recorded sentence has these words.
+    /// True if the reason's frozen wording contains `words`.
     pub fn contains(&self, words: &str) -> bool {
         self.recorded().contains(words)
     }
@@ -165,8 +171,9 @@ impl Default for Reason {
     }
 }
 
-/// Below feature level 18 one replica holds a code where another, which read a snapshot, holds its sentence.
-/// Both must judge alike.
+/// A code equals the text of its frozen wording. Below feature level 18, one replica may have the
+/// code while another, which loaded a snapshot, has the text, and both must make the same
+/// decisions.
 impl PartialEq for Reason {
     fn eq(&self, other: &Self) -> bool {
         self.0 == other.0 || self.recorded() == other.recorded()
@@ -217,7 +224,8 @@ impl From<&Self> for Reason {
     }
 }
 
-/// Today's sentence. It is for people, and `apply` must not read it.
+/// Formats the reason in its current wording. `apply` must not use this text, because it changes
+/// between releases.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&sentence::render_current(self))

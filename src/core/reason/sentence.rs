@@ -1,8 +1,8 @@
-//! The one place that turns reasons into sentences.
+//! Renders reasons as text.
 //!
-//! A reason has two sentences. **Today's** comes from `english.txt`, and is for people. The **recorded** one
-//! comes from the frozen sentences of `state/legacy`, and is for hashes and older releases. A code that is in
-//! neither list reads `code (field: value)`.
+//! Each reason has two wordings. The **current** one comes from `english.txt` and is shown to
+//! users. The **recorded** one comes from the frozen templates in `state/legacy`, and is used for
+//! hashes and older releases. A code without a template is rendered as `code (field: value)`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use super::{Reason, ReasonRepr, Value};
 use crate::state::legacy::sentences::FROZEN_TEMPLATES;
 
-/// Templates by their codes.
+/// Message templates, keyed by reason code.
 pub(crate) type TemplateCatalog = BTreeMap<&'static str, &'static str>;
 
 pub(crate) const ENGLISH: &str = include_str!("english.txt");
@@ -22,7 +22,7 @@ static CURRENT_TEMPLATES: LazyLock<TemplateCatalog> = LazyLock::new(|| {
     FROZEN_TEMPLATES.into_iter().chain([ENGLISH]).flat_map(parse_templates).collect()
 });
 
-/// The lines `code = "template"` of a list of sentences.
+/// Parses the `code = "template"` lines of a message file.
 pub(crate) fn parse_templates(
     text: &'static str,
 ) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -45,7 +45,8 @@ pub(super) fn render_recorded(reason: &Reason) -> String {
     render_with_catalog(&RECORDED_TEMPLATES, reason)
 }
 
-/// For a frozen code without fields, this is its recorded sentence.
+/// Returns the frozen template for the reason's code, or an empty string. For a code without
+/// fields, the template is the complete text.
 pub(crate) fn recorded_template(reason: &Reason) -> &'static str {
     reason.code().and_then(|code| RECORDED_TEMPLATES.get(code).copied()).unwrap_or_default()
 }
@@ -93,9 +94,12 @@ fn write_fields(to: &mut String, catalog: &TemplateCatalog, reason: &Reason) {
     }
 }
 
-/// The style `?` puts a text in quotes. `# ms|no bound` words a number that may be unknown, and `, |none`
-/// a list that may be empty. `row/rows` follows a number in the singular or the plural.
-/// Any other style is the separator of a list.
+/// Appends `value` in the style that the template specifies:
+///
+/// - `?` puts text in quotes.
+/// - `# ms|no bound` formats a number that may be unknown, and `, |none` a list that may be empty.
+/// - `row/rows` adds a singular or plural noun to a number.
+/// - Any other style is the separator of a list.
 fn write_value(to: &mut String, catalog: &TemplateCatalog, value: &Value, style: &str) {
     if let Some((known, unknown)) = style.split_once('|') {
         return match value {
@@ -124,14 +128,15 @@ fn write_value(to: &mut String, catalog: &TemplateCatalog, value: &Value, style:
     }
 }
 
-/// In tests and in the simulator, `apply` panics when it reads today's sentence.
+/// In tests and in the simulator, panics if `apply` renders a reason in its current wording, which
+/// would make replicas of different releases diverge.
 #[cfg(any(test, feature = "mutants"))]
 pub(crate) mod guard {
     use std::cell::Cell;
 
     thread_local!(static IS_APPLYING: Cell<bool> = const { Cell::new(false) });
 
-    /// Lives while an entry is applied.
+    /// Marks the current thread as applying a log entry until it is dropped.
     pub(crate) struct ApplyGuard(());
 
     impl ApplyGuard {

@@ -1,4 +1,4 @@
-//! The sentences and the stored forms of reasons.
+//! Tests how structured reasons are rendered as sentences, and how they are encoded for storage.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;

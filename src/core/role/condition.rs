@@ -1,108 +1,130 @@
-//! Conditions: what keeps an instance from doing its part, each with a name that people, metrics and
-//! decisions can rely on.
+//! Health conditions: problems that impair an instance without stopping it, such as a full disk.
 //!
-//! A condition is a hot fact, as all of an observation: it is never in the log, and nothing that
-//! `apply` judges rests on it.
+//! Each condition has a stable name that operators, metrics and the Raft leader's decisions can
+//! rely on. Agents send conditions in their status reports, which the leader keeps only in memory.
+//! Conditions are never written to the Raft log, so no safety check in the replicated state machine
+//! depends on them.
 
-/// The most conditions of one observation: few hold at once.
+/// Maximum number of conditions in one status report. In practice few are active at once.
 pub const MAX_CONDITIONS: usize = 16;
-/// The longest sentence of a condition: with all of them an observation stays a small message.
+/// Maximum length of a condition's description in bytes, which keeps a status report small even
+/// with the maximum number of conditions.
 pub const MAX_DETAIL_BYTES: usize = 256;
 
-/// What is the matter. The names are an interface: metrics and scripts compare them.
+/// The kind of problem that impairs an instance. The string names are a stable interface, because
+/// metrics and scripts match on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConditionKind {
-    /// The server answers the agent's login with an error: it lives, and refuses Regent.
+    /// The server is running, but answers the agent's login with an error.
     LoginRefused,
-    /// The server has no free connection for the agent: it lives.
+    /// The server is running, but has no free connection slot for the agent.
     ConnectionsFull,
-    /// The agent's own commits do not return; the detail names what they wait for.
+    /// The agent's test commits do not complete. The detail says what they are waiting for.
     CommitsWait,
-    /// The server refuses writes: the agent's own, in the words of the detail, or those of every new
-    /// session by default.
+    /// The server rejects the agent's test writes, with the error in the detail, or makes every new
+    /// session read-only by default.
     WritesRefused,
-    /// Writes to the disk of the data directory do not return.
+    /// Writes to the disk that holds the data directory hang.
     DiskStalled,
-    /// The disk of the data directory has no room left.
+    /// The disk that holds the data directory is full.
     DiskFull,
-    /// A standby receives WAL and does not replay it.
+    /// The standby receives WAL but does not replay it.
     ReplayPaused,
-    /// A setting is lower than on the primary, where a standby needs at least as much.
+    /// A setting that a standby needs at least as high as its primary, such as `max_connections`,
+    /// is lower here.
     SettingsTooLow,
-    /// The configured access rules are not valid: the last valid ones stay in force, if there are any.
+    /// The configured access rules are invalid. The last valid rules, if there are any, stay in
+    /// effect.
     AccessRulesInvalid,
-    /// As a primary it would keep clients out: there are no valid access rules, or it does not listen at its
-    /// address.
+    /// Clients could not connect if this instance were the primary: it has no valid access rules,
+    /// or does not listen on its declared address.
     ClientsShutOut,
-    /// A start, a reload or another instance would refuse a part of its configuration.
+    /// Part of the instance's configuration would be rejected at a start or a reload, or by another
+    /// instance.
     ConfigInvalid,
-    /// The upstream has no usable replication slot for this standby.
+    /// The upstream server has no usable replication slot for this standby.
     SlotLost,
-    /// A slot keeps WAL for which the disk has little room, or the agent has just given such a slot up.
+    /// A replication slot retains so much WAL that the disk is nearly full, or the agent has just
+    /// given up such a slot.
     SlotFillsDisk,
-    /// A certificate of the agent or of the server ends soon: without it the lease, or replication, ends.
+    /// A TLS certificate of the agent or the server expires soon. Lease renewals or replication
+    /// will then fail.
     CertificateExpires,
-    /// The instance copies the whole database of another one; the detail says how far it is.
+    /// The instance is cloning another instance. The detail shows the progress.
     Copying,
-    /// The last copy failed; the detail says why.
+    /// The last clone failed. The detail says why.
     CopyFailed,
-    /// Settings have changed that only a restart puts in force.
+    /// Some changed settings take effect only after a restart.
     RestartPending,
-    /// The instance does not have the settings of the service's declaration.
+    /// The instance's settings differ from those in the service's declaration.
     SettingsDiffer,
-    /// The primary's WAL does not reach the archive.
+    /// The primary fails to archive its WAL.
     ArchiveFails,
-    /// A standby that no role change needs waits for its declared delay. It may not stream meanwhile.
+    /// The standby delays replay as declared, because no role change needs it. It might not be
+    /// streaming during the delay.
     ReplayDelayed,
-    /// The server ends at each start, before it answers; the detail has its last words.
+    /// Every start fails before the server answers a query. The detail contains the last error
+    /// output.
     StartsFail,
-    /// A receiver of WAL that is no instance uses an instance's name or slot.
+    /// A WAL receiver that is not an instance of the service uses an instance's replication name or
+    /// slot.
     ForeignStream,
-    /// The agent overrides a setting of the declaration or of the host, because it would bypass the log.
+    /// The agent overrides a setting from the declaration or the host, because it could change the
+    /// instance's role without the coordinators.
     SettingIgnored,
-    /// Logins take long, although the server lives; the detail names the cause.
+    /// The server is running, but logins are slow. The detail gives the cause.
     LoginsSlow,
-    /// An operator has let a superuser into this closed primary.
+    /// An operator has admitted a superuser for a repair, while this primary rejects other clients.
     RepairAdmitted,
-    /// The upstream has removed WAL that this standby needs, so the standby runs its `restore_command`.
+    /// The upstream server has removed WAL that this standby needs, so the standby fetches it with
+    /// `restore_command`.
     ReadsArchive,
-    /// A setting is in force otherwise than the site asks; the detail has the reason.
+    /// A setting's effective value differs from the requested one. The detail gives the reason.
     SettingOverridden,
-    /// A login of the application would fail here, or the service's own check does.
+    /// The application could not log in to this instance, or the service's custom check fails here.
     ApplicationRefused,
-    /// The host lacks an extension of the data, or has another version of a collation.
+    /// The host lacks an extension that the database uses, or has a different version of a
+    /// collation.
     HostDiffers,
-    /// The server serves another certificate than its file has, also after a reload.
+    /// The server presents a different TLS certificate from the one in its certificate file, even
+    /// after a reload.
     CertificateNotLoaded,
-    /// A driver keeps copies of discarded data that may hold acknowledged writes; the detail names them.
+    /// A database driver retains copies of discarded data that may contain acknowledged writes. The
+    /// detail lists the copies.
     DiscardedData,
-    /// A database will run out of transaction ids soon.
+    /// A database is approaching transaction ID wraparound.
     WraparoundNear,
-    /// The host shuts down: a primary hands its role over, and the agent stops the server.
+    /// The host is shutting down. A primary hands its role to a standby, and the agent stops the
+    /// server.
     HostStops,
-    /// A verification has found that the data is not the primary's, or the other site's.
+    /// A verification found that the data differs from the primary's, or from that of the other
+    /// half of an active-active pair.
     DataDiffers,
-    /// The archive does not lead from a backup to the present data.
+    /// The WAL archive has no unbroken sequence from a backup to the current data.
     ArchiveGap,
-    /// New sessions of one database are read-only by default.
+    /// New sessions in one of the databases are read-only by default.
     DatabaseReadOnly,
-    /// The backup program has found damage, such as a wrong page checksum, in the newest backup.
+    /// The backup program found corruption, such as a wrong page checksum, in the newest backup.
     BackupDamaged,
-    /// The backup program cannot read a part of the archive, such as one of two repositories.
+    /// The backup program cannot read part of the archive, such as one of two repositories.
     ArchiveUnreadable,
-    /// A server that is not part of the service, such as a restored copy, has written into its archive.
+    /// A server outside the service, such as a restored copy, has written to the service's WAL
+    /// archive.
     ArchiveForeign,
-    /// A trial login to another instance fails, by TLS or by its password. This one could not follow it.
+    /// A test login to another instance fails on TLS or the password, so this instance could not
+    /// replicate from that one.
     PeerRefuses,
-    /// A trial login to another instance gets no answer.
+    /// A test login to another instance gets no response.
     PeerUnreachable,
-    /// Commits wait, because no standby in another region keeps up with the hard RPO.
+    /// The agent blocks commits, because no standby in another region is within the hard RPO.
     RpoBlocks,
-    /// The instance cannot follow the outside primary; the detail says why.
+    /// The instance cannot replicate from the external primary, which Regent does not manage. The
+    /// detail says why.
     SourceFault,
-    /// The primary refuses a declared role, database or extension; the detail says why.
+    /// A declared role, database or extension could not be applied on the primary. The detail says
+    /// why.
     CatalogDiffers,
-    /// A kind that only a later release knows.
+    /// A condition from a newer release, which this release does not know.
     Other,
 }
 
@@ -155,39 +177,38 @@ worded!(ConditionKind {
 });
 
 impl ConditionKind {
-    /// The kind of that name; [`Self::Other`] for one that this release does not know.
+    /// Returns the kind with this name, or [`Self::Other`] if this release does not know the name.
     pub fn parse(name: &str) -> Self {
         Self::ALL.into_iter().find(|kind| kind.as_str() == name).unwrap_or(Self::Other)
     }
 }
 
-/// One condition that holds now.
+/// A problem that currently impairs an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceCondition {
-    /// What is the matter.
     pub kind: ConditionKind,
-    /// For how long it has held, in milliseconds.
+    /// How long the condition has been active, in milliseconds.
     pub since_ms: u64,
-    /// One sentence for people: the cause, and the way out where there is one.
+    /// One sentence for operators that gives the cause and, if there is one, the fix.
     pub detail: String,
-    /// For `commits_wait`: a lock blocks the agent's test commit. Clients write to other tables, so
-    /// their commits may still succeed.
+    /// For the `commits_wait` condition: true if a lock blocks the agent's test commit. Clients
+    /// write to other tables, so their commits may still succeed.
     pub is_test_commit_locked: bool,
 }
 
-/// How the detail of `commits_wait` begins when a lock blocks the agent's test commit. Release 0.3.0
-/// has no code for that case and recognises this text instead, so the text must not change.
+/// Prefix of the `commits_wait` detail when a lock blocks the agent's test commit. Release 0.3.0
+/// recognises this case by the text alone, so the text must not change.
 pub const TEST_COMMIT_LOCKED_PREFIX: &str = "the agent's own commit waits for a lock";
 
 impl InstanceCondition {
-    /// A condition that needs no more than its kind and its sentence.
+    /// Creates a condition from its kind, its age in milliseconds and its description.
     pub fn new(kind: ConditionKind, since_ms: u64, detail: impl Into<String>) -> Self {
         Self { kind, since_ms, detail: detail.into(), is_test_commit_locked: false }
     }
 }
 
-/// Whether an instance with these conditions gets the role only when no other instance can have it.
-/// It holds the data, but clients could not write to it.
+/// Returns true if an instance with these conditions should become the primary only when no other
+/// instance can. It has the data, but clients could not write to it.
 pub fn is_last_resort_candidate(conditions: &[InstanceCondition]) -> bool {
     use ConditionKind::{ApplicationRefused, ClientsShutOut, HostStops};
     conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused | HostStops))

@@ -1,10 +1,19 @@
-//! The histories of a database behind a driver, whose data carries no epoch (protocol.md N).
+//! Tracks the replication histories of a driver-managed database (one other than PostgreSQL), whose
+//! data does not record Regent's epoch.
+//!
+//! Each promotion begins a new history, much like a PostgreSQL timeline. The Raft log records the
+//! history's name, its epoch, and the position at which it forked from its parent. This lets Regent
+//! turn a history name and an offset into a position that can be compared across servers, under the
+//! data lineage rule (N7).
 //!
 //! ```text
-//!  history x, epoch 5   0 ─────────── 900 ─── 950      a standby at (x, 950) has diverged
+//!  history x, epoch 5   0 ─────────── 900 ─── 950    a standby at (x, 950) has diverged
 //!  history y, epoch 8                  └───────────── 2000
-//!                                     base             (y, 700) is (x, 700): the name comes before the data
+//!                                     base
 //! ```
+//!
+//! A server can adopt a new history's name before it has that history's data. An offset before the
+//! fork therefore belongs to the parent: (y, 700) is the same position as (x, 700).
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -14,62 +23,66 @@ use super::{Lsn, Position};
 use crate::id::Epoch;
 use crate::mutant::{Mutant, leaves_out};
 
-/// A standby that has missed more promotions needs a full copy anyway.
+/// Number of histories kept per service. A standby that has missed more promotions than this needs
+/// a full copy anyway.
 const MAX_HISTORIES: usize = 16;
 
-/// The hash of the name that a driver gives a history.
+/// Hash of the name that a database driver reports for a replication history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[cbor(transparent)]
 pub struct HistoryName(#[n(0)] pub u64);
 
 impl HistoryName {
-    /// The name as the log keeps it.
+    /// Hashes a history's name into the form that the Raft log stores.
     pub fn from_text(text: &str) -> Self {
         Self(xxh3_64(text.as_bytes()))
     }
 }
 
-/// The history of one grant.
+/// The replication history that began with one promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HistoryBranch {
-    /// The grant.
+    /// The epoch of the primary that began this history.
     #[n(0)]
     pub epoch: Epoch,
-    /// The position for which the candidate got the grant.
+    /// The fork point: the candidate's position on which its promotion was decided.
     #[n(1)]
     pub base: Position,
-    /// `None`: the promotion is not recorded.
+    /// The history's name. `None` until the promotion has been recorded.
     #[n(2)]
     pub name: Option<HistoryName>,
 }
 
-/// The data of a server, as its driver reports it.
+/// The data that a server has, as its database driver reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DriverDataState {
-    /// None.
+    /// The server has no data.
     Empty,
-    /// Data without a position.
+    /// The server has data, but no replication position.
     Unplaced,
-    /// This history, up to there.
+    /// The server has the data of this history, up to this offset.
     At(HistoryName, Lsn),
 }
 
-/// What a [`Position`] from [`Lineage::position`] says about the data of a server.
+/// The decoded form of a [`Position`] from [`Lineage::position`]: no data, data at an unknown
+/// position, or data at a known position.
 ///
-/// Agents and the log encode unknown data as a position without an epoch. Its end is not comparable with that
-/// of another server, so code that compares servers must go through this type (N15).
+/// Agents and the Raft log encode an unknown position as a position without an epoch, whose offset
+/// cannot be compared with another server's. Code that compares servers must therefore use this
+/// type. See the unknown replication position rule (N15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataExtent {
     /// The server has no data.
     Empty,
-    /// The server has data of an unknown age: from an append-only file, or of a history that the log lacks.
+    /// The server has data of unknown age, loaded from an append-only file or belonging to a
+    /// history that the Raft log does not know.
     Unknown,
-    /// The data reaches this position.
+    /// The server's data extends to this position.
     Known(Position),
 }
 
 impl DataExtent {
-    /// Decodes the position of a server behind a driver.
+    /// Decodes the position of a driver-managed server.
     pub fn from_position(position: Position) -> Self {
         match position {
             _ if position.epoch != Epoch::NONE => Self::Known(position),
@@ -79,28 +92,27 @@ impl DataExtent {
     }
 }
 
-/// The newest histories of a service, by rising epoch.
+/// The most recent replication histories of a driver-managed service, in ascending order of epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Lineage(#[n(0)] pub Vec<HistoryBranch>);
 
 impl Lineage {
-    /// Whether it has no history.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The history of a grant.
+    /// Returns the history that the primary of `epoch` began.
     pub fn find_by_epoch(&self, epoch: Epoch) -> Option<&HistoryBranch> {
         self.0.iter().find(|it| it.epoch == epoch)
     }
 
-    /// The history with this name.
     pub fn find_by_name(&self, name: HistoryName) -> Option<&HistoryBranch> {
         self.0.iter().find(|it| it.name == Some(name))
     }
 
-    /// Adds a grant, or the name of its history. A name never changes.
+    /// Adds the history of a new epoch, or fills in the name of a known one. A name never changes
+    /// once it is set. Histories without a name are dropped, except for the newest.
     pub fn record_branch(&mut self, branch: HistoryBranch) {
         match self.0.binary_search_by_key(&branch.epoch, |it| it.epoch) {
             Ok(at) => self.0[at].name = self.0[at].name.or(branch.name),
@@ -111,8 +123,12 @@ impl Lineage {
         self.0.drain(..self.0.len().saturating_sub(MAX_HISTORIES));
     }
 
-    /// The position of a server, as agents send it and the log stores it; [`Extent::of`] decodes it. Unknown
-    /// data covers no watermark, so its loss has no bound. It differs from no data, so N3 notices a wipe.
+    /// Converts a driver's report into the position that agents send and the Raft log stores.
+    /// [`DataExtent::from_position`] decodes it.
+    ///
+    /// Data of an unknown history gets no epoch. It then counts as containing none of the old
+    /// primary's writes, so promoting it has an unbounded loss. It still differs from having no
+    /// data, so that the promotion position check (N3) notices a wiped server.
     pub fn position(&self, data: DriverDataState) -> Position {
         let at = |epoch, end| Position { epoch, end, timeline: 0 };
         let (name, end) = match data {
@@ -127,7 +143,9 @@ impl Lineage {
         at(epochs.last().unwrap_or(own.epoch), end)
     }
 
-    /// D16: whether a server at `own` may have data that the history of `epoch` lacks.
+    /// Returns true if a server at position `own` may have data that the history of `epoch` lacks.
+    /// Under the timeline divergence rule (D16), such a server must not stream from that history as
+    /// it is.
     pub fn may_have_diverged(&self, own: Position, epoch: Epoch) -> bool {
         let own = match DataExtent::from_position(own) {
             DataExtent::Empty => return false,

@@ -1,32 +1,35 @@
-//! Work that operators ask for on instances: restarts, reloads, new copies.
+//! The kinds of maintenance that operators can request on instances: restart, reload and reinit.
+//!
+//! A rolling restart handles the standbys and the primary separately, so this module also defines
+//! which of them may currently restart.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// What is to be done.
+/// A maintenance action that an operator can request on an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MaintenanceKind {
-    /// Restart PostgreSQL, so that it takes up settings that need that.
+    /// Restart PostgreSQL, for example to apply settings that need a restart.
     #[n(0)]
     Restart {
-        /// The primary restarts where it is, instead of handing its role to a standby first.
+        /// True if the primary restarts without first switching over to a standby.
         #[n(0)]
         in_place: bool,
     },
-    /// Have PostgreSQL read its configuration files.
+    /// Make PostgreSQL reload its configuration files.
     #[n(1)]
     Reload,
-    /// Copy the whole database of the primary anew.
+    /// Replace the instance's data with a new clone of the primary.
     #[n(2)]
     Reinit {
-        /// The old copy may be removed first, if the disk has no room for both.
+        /// True if the old data may be deleted first, when the disk has no space for both copies.
         #[n(0)]
         discard: bool,
     },
 }
 
 impl MaintenanceKind {
-    /// One word for people, metrics and the wire.
+    /// Returns a one-word name for status output, metrics and the API.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Restart { .. } => "restart",
@@ -36,17 +39,17 @@ impl MaintenanceKind {
     }
 }
 
-/// The instances whose turn it is.
+/// Which instances may currently restart during a rolling restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RestartTurn {
-    /// No instance yet: the leader looks at the settings first.
+    /// No instance may restart yet, because the Raft leader first checks the pending settings.
     #[default]
     #[n(0)]
     Undecided,
-    /// Standbys, which take turns among themselves.
+    /// The standbys restart, one at a time.
     #[n(1)]
     Standbys,
-    /// The primary, where it is.
+    /// The primary restarts in place, without a switchover.
     #[n(2)]
     Primary,
 }

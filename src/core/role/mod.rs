@@ -1,5 +1,8 @@
-//! The words of a role change (protocol.md D): positions, sync sets, directives, receipts, starts,
-//! proofs. These are values only; the rules for changing them are in [`crate::state::role`].
+//! The data types that agents and coordinators exchange to change a service's primary.
+//!
+//! They include WAL positions, sets of synchronous standbys, desired roles, fence acknowledgements,
+//! agent starts, and the proofs that a promotion needs. This module contains only values. The state
+//! machine that acts on them is in [`crate::state::role`].
 
 pub mod condition;
 pub mod lineage;

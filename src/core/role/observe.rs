@@ -1,5 +1,8 @@
-//! Hot facts: what an agent sees of its own instance and of its neighbours. They are not log
-//! entries; the leader keeps the newest of each in memory and decides by them.
+//! The status report that an agent sends about its own instance and about the other instances that
+//! it probes.
+//!
+//! Status reports are not written to the Raft log. The Raft leader keeps the newest report from
+//! each agent in memory, and uses it to decide what to propose, such as a failover.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -10,21 +13,21 @@ use crate::role::outside::SourceReport;
 use crate::role::{DirectiveNumber, Lsn, Position};
 use crate::time::WallMs;
 
-/// What runs.
+/// The state of an instance's database server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerRunState {
-    /// No process of the data directory.
+    /// No process is running on the data directory.
     #[default]
     Down,
-    /// It comes up and takes no query yet.
+    /// The server is starting, and does not accept queries yet.
     Starting,
-    /// In recovery.
+    /// The server is running in recovery.
     Standby,
-    /// Out of recovery.
+    /// The server is running, and is not in recovery.
     Primary,
-    /// On its way down.
+    /// The server is shutting down.
     Stopping,
-    /// Being rewound or cloned.
+    /// The data directory is being rewound or cloned.
     Rebuilding,
 }
 
@@ -37,83 +40,99 @@ worded!(ServerRunState {
     Rebuilding = "rebuilding",
 });
 
-/// What an agent reports, at the interval of its tempo and at once when it changes.
+/// An agent's status report about its instance. The agent sends it periodically, and immediately
+/// after a significant change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observation {
-    /// What runs.
     pub run_state: ServerRunState,
-    /// With nothing running: whether it was shut down in order, and not by us.
+    /// True if the server is down after a clean shutdown that the agent did not request, or is down
+    /// for a restart.
     pub was_stopped_cleanly: bool,
-    /// How far its flushed WAL reaches, as far as it is known.
+    /// The end of the instance's flushed WAL, or `None` if it is unknown.
     pub position: Option<Position>,
-    /// WAL that a standby has received and not yet replayed. Agents before release 0.4.0 add
-    /// `unreceived_bytes` to it, so their replay appears to be further behind than it is.
+    /// Bytes of WAL that a standby has received but not yet replayed. Agents before release 0.4.0
+    /// include `unreceived_bytes` in this value, so their replay appears to be further behind than
+    /// it is.
     pub replay_lag_bytes: u64,
-    /// WAL that the upstream has announced, and that has not arrived yet.
+    /// Bytes of WAL that the upstream server has announced, but that have not arrived yet.
     pub unreceived_bytes: u64,
-    /// The walreceiver, if there is one.
+    /// The state of the WAL receiver, or `None` if none is running.
     pub receiver: Option<WalReceiverStatus>,
-    /// The instances that stream from this one.
+    /// One entry for each instance that streams WAL from this one.
     pub senders: Vec<WalSenderStatus>,
-    /// A query on a fresh connection.
+    /// The result of the agent's last attempt to run a query on a new connection.
     pub probe: LoginProbeResult,
-    /// The last own synchronous commit, on a primary.
+    /// On a primary, the agent's last synchronous test commit.
     pub test_commit: Option<TestCommitStatus>,
-    /// The sync set whose names were confirmed to be in force, on a primary.
+    /// On a primary, the revision of the set of synchronous standbys that is confirmed to be in
+    /// effect in `synchronous_standby_names`.
     pub active_sync_set: Option<Revision>,
-    /// A transaction begun after that set was in force has returned under it.
+    /// Revision of the set of synchronous standbys that has acknowledged a transaction begun after
+    /// the set took effect. This shows that all earlier commits have been replicated to that set.
     pub replicated_sync_set: Option<Revision>,
-    /// The switchover for which it has checkpointed, in this run of it.
+    /// The switchover for which the primary has completed its preparatory checkpoint in its current
+    /// run.
     pub checkpointed_switchover: Option<Revision>,
-    /// The epoch it serves writes under; [`Epoch::NONE`]: it serves none.
+    /// The epoch in which the instance accepts writes, or [`Epoch::NONE`] if it accepts none.
     pub serving_epoch: Epoch,
-    /// What is known of the neighbours by trying to reach them.
+    /// The results of probing the other instances directly.
     pub peer_probes: Vec<PeerReachability>,
-    /// Highest directive obeyed.
+    /// The number of the newest desired role that the agent has accepted.
     pub accepted_directive: DirectiveNumber,
-    /// Which step it is at, for people; empty: at rest.
+    /// Description of the agent's current step, for operators. Empty if no step is running.
     pub current_step: String,
-    /// What keeps it from doing what it is told; empty: nothing.
+    /// Why the instance cannot reach its desired role. Empty if there is no problem.
     pub problem: String,
-    /// While logins fail: the first process works all the same, so logins are only slow. A first
-    /// process that is frozen, or waits for a dead disk, does nothing.
+    /// While logins fail: true if the postmaster is still doing work, which means that logins are
+    /// merely slow. A postmaster that is frozen, or waiting for a dead disk, does no work.
     pub is_postmaster_active: bool,
-    /// How synchronous commit was lowered, or the names were changed; empty: neither happened.
+    /// Describes how `synchronous_commit` was lowered or `synchronous_standby_names` was changed
+    /// outside Regent. Empty if neither happened.
     pub sync_commit_tampering: String,
-    /// Room on the disk of the data directory.
+    /// Free space on the disk that holds the data directory.
     pub disk_free_bytes: u64,
-    /// What guards it.
+    /// Information about the instance's fencer, the process that kills the server when its lease
+    /// expires.
     pub fencer: FencerSummary,
-    /// `host:port` where its agent answers health checks; without a host: that of the instance's
-    /// declared address. Empty: it does not say.
+    /// The `host:port` at which the agent answers health checks. If the host is omitted, it is that
+    /// of the instance's declared address. Empty if the agent does not report one.
     pub health_check_address: String,
-    /// What keeps it from doing its part.
+    /// The problems that currently impair the instance.
     pub conditions: Vec<InstanceCondition>,
-    /// The newest work that it has done.
+    /// Id of the newest maintenance request (restart, reload or reinit) that the instance has
+    /// completed.
     pub completed_maintenance: Revision,
-    /// A restart would lower a setting that standbys need at least as high.
+    /// True if a restart would lower a setting that standbys need at least as high as their
+    /// primary, such as `max_connections`.
     pub restart_lowers_setting: bool,
-    /// The newest fault of a drill that the agent has caused.
+    /// Id of the newest fault that the agent has injected for a failover drill.
     pub last_injected_fault: Revision,
-    /// A standby of a site has no copy of the slot for the other site. Its promotion would cost a refill.
+    /// True if this standby, in one half of an active-active pair, lacks a copy of the replication
+    /// slot for the other half. Promoting it would force a reload of the replicated data.
     pub lacks_site_slot: bool,
-    /// The instance is a program without data. As a standby it runs nothing, and needs no stream.
+    /// True if the instance is a program without data. As a standby it runs nothing, and needs no
+    /// replication stream.
     pub has_no_data: bool,
-    /// Of a primary with a backup program: the times to which its archive can restore the service.
+    /// On a primary with a backup program: the points in time to which the service can be restored
+    /// from its archive.
     pub restore_windows: Option<RestorableRanges>,
-    /// What a recent rewind has discarded.
+    /// The commits that a recent rewind discarded, or `None` if there was no recent rewind.
     pub discarded: Option<DiscardedCommits>,
-    /// Set if this former primary needed no rewind, because its WAL ended exactly at this fork.
+    /// Set if this former primary needed no rewind, because its WAL ended exactly where the new
+    /// timeline began.
     pub ended_at_fork: Option<TimelineForkPoint>,
     /// Measurements for `regent doctor`.
     pub gauges: InstanceGauges,
-    /// The agent rests, and its next report is due after this long; 0: it does not rest.
+    /// During idle polling, the time until the agent's next report, in milliseconds. 0 during
+    /// normal polling.
     pub idle_interval_ms: u64,
-    /// The agent has not opened the server, and has not shut it either: it has just started beside it.
+    /// True if the agent has just started beside a running server, and has neither admitted nor
+    /// locked out clients yet.
     pub may_have_clients: bool,
-    /// What the agent knows of the outside primary that its instance follows.
+    /// What the agent knows about the external primary (not managed by Regent) that its instance
+    /// replicates from, if there is one.
     pub source: Option<Box<SourceReport>>,
-    /// The programs that run.
+    /// The versions of the agent and the fencer.
     pub versions: InstanceVersions,
 }
 
@@ -127,169 +146,189 @@ impl Observation {
 /// The point at which a promotion started a new timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimelineForkPoint {
-    /// The end of the parent timeline.
+    /// The LSN at which the parent timeline ends.
     pub at: Lsn,
     /// The new timeline.
     pub timeline: u32,
 }
 
-/// Release and commit of the programs of an instance. Before release 0.3.0 they name none.
+/// The release and Git commit of an instance's agent and fencer. Both are empty for releases before
+/// 0.3.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InstanceVersions {
-    /// Of the agent.
+    /// The agent's version.
     pub agent: String,
-    /// Of the fencer, which outlives a restart of the agent.
+    /// The fencer's version. It can differ from the agent's, because the fencer keeps running when
+    /// the agent restarts.
     pub fencer: String,
 }
 
-/// Measurements on which no role depends. `None`: unknown, or the agent is of an older release.
+/// Diagnostic measurements of an instance, on which no role decision depends. A value is `None` if
+/// it is unknown, or if the agent is too old to report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InstanceGauges {
-    /// How long the newest test commit took, if it returned.
+    /// Duration of the agent's newest test commit in microseconds, if it completed.
     pub commit_us: Option<u64>,
-    /// The room on the fuller one of the disks of data and WAL.
+    /// Free space on the data disk or the WAL disk, whichever has less.
     pub min_free_bytes: Option<u64>,
-    /// The time since the agent has tried its files and its logins to the other instances.
+    /// Time since the agent last tested its files and its logins to the other instances, in
+    /// milliseconds.
     pub self_test_age_ms: Option<u64>,
-    /// The first eight bytes of the SHA-256 of the agent's bundle of authorities.
+    /// The first eight bytes of the SHA-256 hash of the agent's CA bundle.
     pub ca_bundle_hash: Option<u64>,
-    /// When the agent's own certificate expires. The coordinators refuse the agent from then on.
+    /// When the agent's TLS certificate expires. The coordinators reject the agent from then on.
     pub certificate_expires_at: Option<WallMs>,
     /// The size of the data directory, without the WAL.
     pub data_bytes: Option<u64>,
-    /// This primary has logical slots of which the standbys keep copies.
+    /// True if this primary has logical replication slots that are synchronized to its standbys.
     pub has_failover_slots: bool,
 }
 
-/// The transactions that a rewind discards. The WAL does not say whether their commits were acknowledged.
+/// The transactions that a rewind of a former primary discards. The WAL does not show whether their
+/// commits were acknowledged to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DiscardedCommits {
-    /// Where the WAL of the instance left the primary's history.
+    /// The LSN at which the instance's WAL diverged from the current primary's history.
     #[n(0)]
     pub fork: Lsn,
-    /// The commits after that position.
+    /// Number of commits after the point of divergence.
     #[n(1)]
     pub count: u64,
-    /// A part of that WAL was not counted or not kept.
+    /// True if part of the discarded WAL could not be counted or saved.
     #[n(2)]
     pub is_partial: bool,
-    /// The directory on the host that keeps that WAL.
+    /// The directory on the instance's host in which the discarded WAL is saved.
     #[n(3)]
     pub kept_in: String,
-    /// The timeline that began at `fork`; 0: none did.
+    /// The timeline that began at `fork`, or 0 if no timeline began there.
     #[n(4)]
     pub timeline: u32,
 }
 
-/// The most windows of one observation. Each gap in the archive ends one.
+/// Maximum number of restorable time ranges in one status report. Each gap in the WAL archive ends
+/// a range.
 pub const MAX_RESTORE_WINDOWS: usize = 4;
 
-/// The times to which a service can be restored, along the history of its present data.
+/// The time ranges to which a service can be restored, along the timeline history of its current
+/// data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestorableRanges {
-    /// The first and the last moment of each window, oldest first; empty: no backup leads to the present
-    /// data.
+    /// The start and end of each restorable time range, oldest first. Empty if no backup is an
+    /// ancestor of the current data.
     pub windows: Vec<(WallMs, WallMs)>,
-    /// The end of the newest of these backups.
+    /// When the newest usable backup finished.
     pub newest_backup: Option<WallMs>,
-    /// The highest timeline that the archive has for the present system, whichever server wrote it. `None`:
-    /// there is none, or the agent is of an older release.
+    /// The highest timeline in the archive for the current system identifier, whichever server
+    /// wrote it. `None` if there is none, or if the agent is too old to report it.
     pub highest_timeline: Option<u32>,
 }
 
-/// A fencer, as its agent knows it; for people.
+/// Information for operators about an instance's fencer, as its agent reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FencerSummary {
-    /// The slowest end of everything, in milliseconds; 0: none was measured.
+    /// The longest time that the fencer has taken to kill all server processes, in milliseconds. 0
+    /// if none has been measured.
     pub slowest_fence_ms: u64,
-    /// What is set aside for one (C6), in milliseconds.
+    /// The time reserved for killing all server processes, in milliseconds. It is part of the lease
+    /// timing budget (C6).
     pub fence_budget_ms: u64,
-    /// Timeout of the watchdog that it feeds (A3), in milliseconds; 0: it feeds none.
+    /// Timeout of the watchdog that the fencer keeps resetting, in milliseconds, or 0 if it uses
+    /// none. The watchdog backs the fencer liveness assumption (A3).
     pub watchdog_ms: u64,
-    /// Whether the kernel ends everything at its deadline though agent and fencer are frozen (A3);
-    /// `None`: an agent of a release that does not say.
+    /// True if the kernel kills the server at the deadline even when the agent and the fencer are
+    /// both frozen, so that the fencer liveness assumption (A3) is not needed. `None` if the agent
+    /// is too old to report this.
     pub has_kernel_deadline: Option<bool>,
-    /// What happens to this primary if its agent goes away. `None`: it is no primary, or its agent is too old
-    /// to say.
+    /// What happens to this primary if its agent disappears. `None` if the instance is not a
+    /// primary, or if its agent is too old to report this.
     pub without_agent: Option<AgentLossOutcome>,
 }
 
-/// What the fencer does with a primary whose agent is gone.
+/// What the fencer does with a primary whose agent has disappeared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgentLossOutcome {
-    /// It kills the server within the lease's ttl.
+    /// The fencer kills the server within the lease's TTL.
     KilledAtDeadline,
-    /// The agent is stopping, and has asked for a grace period (E6).
+    /// The fencer kills the server after the shutdown grace period (E6), which the stopping agent
+    /// has requested.
     KilledAfterGrace,
-    /// The service is paused, and the fencer has no deadline (E5).
+    /// The server keeps running, because a maintenance pause (E5) has removed the fencer's
+    /// deadline.
     KeepsRunning,
 }
 
-/// A standby's end of streaming.
+/// The state of a standby's WAL receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalReceiverStatus {
-    /// The instance that it streams from, if the address is a declared one.
+    /// The instance that the standby streams from. `None` if the address is not that of a declared
+    /// instance.
     pub upstream: Option<InstanceName>,
-    /// Whether it says that it streams. A dead host sends no FIN: see `silent_ms`.
+    /// True if PostgreSQL reports that it is streaming. This can stay true after the upstream host
+    /// dies, because a dead host does not close the connection, so check `silent_ms` too.
     pub is_streaming: bool,
-    /// Since the last message of the sender, in milliseconds.
+    /// Time since the last message from the WAL sender, in milliseconds.
     pub silent_ms: u64,
 }
 
-/// A primary's end of streaming.
+/// The state of the WAL sender for one standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalSenderStatus {
     /// The instance that receives the WAL.
     pub standby: InstanceName,
-    /// Whether it streams, and not only catches up.
+    /// True if the standby is streaming, and false while it is still catching up.
     pub is_streaming: bool,
-    /// Whether PostgreSQL counts it for the names in force.
+    /// True if PostgreSQL counts the standby as synchronous under the current
+    /// `synchronous_standby_names`.
     pub is_sync: bool,
-    /// How far it has flushed.
+    /// The LSN up to which the standby has flushed the WAL.
     pub flush_lsn: Lsn,
 }
 
-/// A query on a fresh connection.
+/// The result of the agent's attempt to run a query on a new connection to its server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LoginProbeResult {
-    /// None was tried yet.
+    /// No attempt has been made yet.
     #[default]
     Unknown,
-    /// It was answered, after so many milliseconds.
+    /// The server answered after this many milliseconds.
     Answered(u64),
-    /// It was not; since so many milliseconds none was.
+    /// The last attempt failed.
     Failed {
-        /// Since the first of the failures in a row.
+        /// Time since the first of the consecutive failures, in milliseconds.
         since_ms: u64,
-        /// The last one's reason.
+        /// The reason for the last failure.
         reason: String,
     },
 }
 
-/// An own synchronous commit.
+/// The state of a synchronous test commit, which the agent makes to check that the primary can
+/// commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TestCommitStatus {
-    /// Since it was begun, in milliseconds.
+    /// Time since the test commit began, in milliseconds.
     pub age_ms: u64,
-    /// Whether it returned without a warning; `None`: it still waits.
+    /// Whether the commit completed without a warning. `None` while it is still waiting.
     pub succeeded: Option<bool>,
 }
 
-/// A neighbour, tried directly.
+/// The result of an agent's direct probes of another instance's server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerReachability {
-    /// The neighbour's name.
+    /// The instance that was probed.
     pub instance: InstanceName,
-    /// Since it last answered anything, in milliseconds; `None`: never.
+    /// Time since the instance last gave any answer, in milliseconds. `None` if it has never
+    /// answered.
     pub last_answer_age_ms: Option<u64>,
-    /// Its address refused the connection: the host lives and nothing listens.
+    /// True if the connection was refused, which means that the host is up but no server is
+    /// listening.
     pub refused: bool,
-    /// Since it was last tried, in milliseconds.
+    /// Time since the last probe of the instance, in milliseconds.
     pub last_attempt_age_ms: u64,
 }
 
 impl Observation {
-    /// Whether this standby streams from `primary`, or needs no stream.
+    /// Returns true if this instance is a standby that streams from `primary`, or a standby without
+    /// data that needs no stream.
     pub fn is_following(&self, primary: &InstanceName) -> bool {
         let streams =
             |it: &WalReceiverStatus| it.is_streaming && it.upstream.as_ref() == Some(primary);
@@ -297,27 +336,29 @@ impl Observation {
             && (self.has_no_data || self.receiver.as_ref().is_some_and(streams))
     }
 
-    /// Whether this primary streams to `standby`, or has nothing to send.
+    /// Returns true if this instance streams WAL to `standby`, or has no data to send.
     pub fn is_streaming_to(&self, standby: &InstanceName) -> bool {
         self.has_no_data || self.senders.iter().any(|it| it.is_streaming && it.standby == *standby)
     }
 
-    /// Whether logins wait, and the postmaster does not run. A server that is only overloaded runs.
+    /// Returns true if logins hang and the postmaster is doing no work. A server that is merely
+    /// overloaded does not count, because its postmaster still runs.
     pub fn is_hung(&self) -> bool {
         self.condition(ConditionKind::LoginsSlow).is_some()
             && !self.probe.is_answered()
             && !self.is_postmaster_active
     }
 
-    /// Whether the instance hangs, or has failed a trial of what a role change needs. It ranks behind the
-    /// others, unless an operator names it.
+    /// Returns true if the instance is hung, or has failed a test of something that a promotion
+    /// needs. It then ranks behind the other candidates, unless an operator chooses it.
     pub fn is_poor_candidate(&self) -> bool {
         let failed = [ConditionKind::HostDiffers, ConditionKind::PeerRefuses];
         self.is_hung() || failed.iter().any(|kind| self.condition(*kind).is_some())
     }
 
-    /// Whether the leader should hear of this without delay, having heard `before`. What only grows or counts
-    /// (positions, ages, free room) can wait.
+    /// Returns true if this report differs from `before` in a way that the Raft leader should learn
+    /// of immediately. Values that change continuously, such as positions, ages and free space, can
+    /// wait for the next periodic report.
     pub fn has_significant_change(&self, before: &Self) -> bool {
         fn streaming_standbys(observation: &Observation) -> impl Iterator<Item = &InstanceName> {
             observation.senders.iter().filter(|one| one.is_streaming).map(|one| &one.standby)
@@ -377,12 +418,13 @@ impl Observation {
             || self.sync_commit_tampering.is_empty() != before.sync_commit_tampering.is_empty()
     }
 
-    /// The condition of this kind, if it holds.
+    /// Returns the condition of this kind, if it is active.
     pub fn condition(&self, kind: ConditionKind) -> Option<&InstanceCondition> {
         self.conditions.iter().find(|condition| condition.kind == kind)
     }
 
-    /// Whether it is a delayed standby that waits. Neither its lag nor a missing stream is a fault then.
+    /// Returns true if this is a standby that deliberately delays replay. Neither its lag nor a
+    /// missing replication stream is then a fault.
     pub fn is_delayed(&self) -> bool {
         self.run_state == ServerRunState::Standby
             && self.condition(ConditionKind::ReplayDelayed).is_some()
@@ -390,14 +432,14 @@ impl Observation {
 }
 
 impl PeerReachability {
-    /// Whether the newest attempt got no answer from a server.
+    /// Returns true if the latest probe got no answer from the other instance's server.
     pub fn has_failed(&self) -> bool {
         self.refused || self.last_answer_age_ms.is_none_or(|ms| self.last_attempt_age_ms < ms)
     }
 }
 
 impl LoginProbeResult {
-    /// Whether it is worth anything as a sign of life.
+    /// Returns true if the server answered the last query, which shows that it is alive.
     pub const fn is_answered(&self) -> bool {
         matches!(self, Self::Answered(_))
     }

@@ -1,7 +1,9 @@
-//! Directives: what an instance is to be, as desired state, not as an event (protocol.md B, D).
+//! Directives: the desired role that the coordinators send to each instance's agent.
 //!
-//! An agent that reconnects gets the whole directive again. It persists the highest (epoch,
-//! directive revision) before it acts and refuses anything lower (S4).
+//! A directive describes a state rather than an event, so an agent that reconnects simply receives
+//! the whole directive again. The agent writes the highest directive number to disk before it acts,
+//! and refuses lower numbers, under the stale command rule (S4). Otherwise a lagging coordinator
+//! could resend an old directive and put the instance back into a role that it has lost.
 
 use std::fmt;
 
@@ -12,21 +14,23 @@ use super::Position;
 use super::set::SyncSet;
 use crate::id::{Epoch, InstanceName, Revision};
 
-/// A directive and its number.
+/// The desired role of one instance, with the epoch and revision that order it against other
+/// directives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Directive {
-    /// The service's epoch when it was given.
+    /// The service's epoch when the directive was issued.
     #[n(0)]
     pub epoch: Epoch,
-    /// Revision of the entry that last changed it.
+    /// Revision of the Raft log entry that last changed the directive.
     #[n(1)]
     pub revision: Revision,
-    /// What to be.
+    /// The role that the instance should take.
     #[n(2)]
     pub order: DesiredRole,
 }
 
-/// The number of a directive; the order of the fields is the order of comparison.
+/// The version of an instance's desired role. Versions are compared by epoch first and then by
+/// revision, so the order of the fields matters.
 #[derive(
     Clone,
     Copy,
@@ -43,77 +47,85 @@ pub struct Directive {
     Decode,
 )]
 pub struct DirectiveNumber {
-    /// The service's epoch when it was given.
+    /// The service's epoch when the directive was issued.
     #[n(0)]
     pub epoch: Epoch,
-    /// Revision of the entry that last changed it.
+    /// Revision of the Raft log entry that last changed the directive.
     #[n(1)]
     pub revision: Revision,
 }
 
-/// What an instance is to be.
+/// The role that the coordinators want an instance to take.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DesiredRole {
-    /// No order yet, because no instance has been granted the role. What runs may go on running as
-    /// it lies on disk; nothing is started as a primary.
+    /// No instance has been made the primary yet. A running server may continue in its current
+    /// role, but the agent starts no server as a primary.
     #[n(0)]
     Wait,
-    /// Be primary under the directive's epoch, with these names; once a renewal that names the grant
-    /// was acknowledged (C8).
+    /// Be the primary in the directive's epoch. The agent acts only after a lease renewal has
+    /// confirmed that epoch, under the grant confirmation rule (C8).
     #[n(1)]
     Lead {
-        /// The present sync set.
+        /// The synchronous standbys that commits must wait for.
         #[n(0)]
         set: SyncSet,
     },
-    /// Stream from this instance: as it is, after a rewind, or after a clone, whatever it takes.
+    /// Be a standby of `upstream`, after a rewind or a clone if necessary.
     #[n(2)]
     Follow {
-        /// The present primary.
+        /// The current primary.
         #[n(0)]
         upstream: InstanceName,
     },
-    /// D, detach: no upstream, on disk too; replay to the end; receipts `detached`, `recruited`.
+    /// Stop streaming from the old primary, remove it from the configuration on disk, and replay
+    /// all received WAL. The agent acknowledges the first part as `detached`, and the replay as
+    /// `recruited`.
     #[n(3)]
     Detach {
-        /// The fence that the receipts are for.
+        /// Identifies the fence (of a failover or switchover) that the agent must acknowledge.
         #[n(0)]
         fence: Revision,
     },
-    /// D, fetch: stream from this recruit of the same fence; the pledge stands.
+    /// Fetch missing WAL from another standby that has detached for the same failover or
+    /// switchover. The promise not to stream from the old primary stays in effect.
     #[n(4)]
     Fetch {
-        /// The fence that the pledge is for.
+        /// Identifies the fence (of a failover or switchover) for which both standbys have
+        /// detached.
         #[n(0)]
         fence: Revision,
-        /// The recruit that is ahead.
+        /// The detached standby that has more WAL.
         #[n(1)]
         from: InstanceName,
-        /// How far that one holds: with this much the fetch is over.
+        /// The end of the other standby's WAL. The fetch is complete when this position is reached.
         #[n(2)]
         upto: Position,
     },
-    /// D, stop: end every process of the data directory, lie closed on disk; receipt `stopped`.
+    /// Kill every process of the old primary, and leave its data directory configured to reject
+    /// clients. The agent acknowledges this as `stopped`.
     #[n(5)]
     Stop {
-        /// The fence that the receipt is for.
+        /// Identifies the fence (of a failover or switchover) that the agent must acknowledge.
         #[n(0)]
         fence: Revision,
     },
-    /// D, planned: checkpoint, stop fast, lie closed on disk; receipt `resigned` names E.
+    /// Step down for a switchover: run a checkpoint, do a fast shutdown, and leave the data
+    /// directory configured to reject clients. The agent acknowledges this as `resigned`, with the
+    /// final WAL position.
     #[n(6)]
     Resign {
-        /// The fence that the receipt is for.
+        /// Identifies the fence (of a switchover) that the agent must acknowledge.
         #[n(0)]
         fence: Revision,
     },
-    /// Its disk went back, or a rewind was interrupted: no upstream, no role, until cloned anew.
+    /// The instance's data is not trusted, because its disk was rolled back or a rewind was
+    /// interrupted. It has no role and no upstream until it is cloned again.
     #[n(7)]
     Quarantined,
 }
 
 impl DesiredRole {
-    /// One word for people and metrics.
+    /// Returns a one-word name for status output and metrics.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Wait => "wait",
@@ -127,7 +139,8 @@ impl DesiredRole {
         }
     }
 
-    /// The fence whose receipts it asks for.
+    /// Returns the fence (of a failover or switchover) that the agent must acknowledge, or `None`
+    /// if this desired role is not part of one.
     pub const fn fence(&self) -> Option<Revision> {
         match self {
             Self::Detach { fence }
@@ -140,7 +153,6 @@ impl DesiredRole {
 }
 
 impl Directive {
-    /// Its number.
     pub const fn number(&self) -> DirectiveNumber {
         DirectiveNumber { epoch: self.epoch, revision: self.revision }
     }

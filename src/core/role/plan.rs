@@ -1,4 +1,9 @@
-//! What a role change is asked to do, and the proofs that a grant names.
+//! Data types that describe a change of primary: its kind, its phases, its possible data loss, and
+//! the proofs that allow the promotion.
+//!
+//! Under the proven promotion rule (S6), a promotion needs two proofs: that the old primary can no
+//! longer acknowledge commits, and that the candidate has every acknowledged commit. The replicated
+//! state machine finds these proofs itself, and records which ones it used for audits and reports.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -10,43 +15,46 @@ use crate::reason::fields_as_reason;
 use crate::reason::fields_as_text;
 use crate::reason::sentence;
 
-/// Why the primary changes.
+/// Whether the primary is being replaced by a failover or by a switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum FenceKind {
-    /// Unplanned: stop the holder, detach the standbys.
+    /// An unplanned change: the old primary is killed if it is reachable, and the standbys detach
+    /// from it.
     #[n(0)]
     Failover {
-        /// What was seen, in one word: the verdict's name, or `operator`.
+        /// One word for the cause of the failover: the name of the detected failure, or `operator`.
         #[n(0)]
         verdict: String,
-        /// The instance that people wish for; `None`: the best candidate. A wish is no proof:
-        /// COMPLETE is judged all the same.
+        /// The instance that an operator requested as the new primary, or `None` for the best
+        /// candidate. A requested instance must still pass the candidate completeness rule (D3).
         #[n(1)]
         to: Option<InstanceName>,
     },
-    /// Planned: the holder checkpoints, stops fast and resigns; then the standbys are detached.
+    /// A planned change: the old primary runs a checkpoint, does a fast shutdown and reports its
+    /// final LSN. The standbys then detach from it.
     #[n(1)]
     Switchover {
-        /// The instance that is to be primary; `None`: the best candidate.
+        /// The instance that should become the primary, or `None` for the best candidate.
         #[n(0)]
         to: Option<InstanceName>,
     },
 }
 
 impl FenceKind {
-    /// Whether the holder is asked to resign.
+    /// Returns true for a switchover, in which the old primary shuts down cleanly.
     pub const fn is_planned(&self) -> bool {
         matches!(self, Self::Switchover { .. })
     }
 
-    /// The instance that is wished for.
+    /// Returns the instance that was requested as the new primary, or `None` if Regent chooses the
+    /// best candidate.
     pub const fn requested_candidate(&self) -> Option<&InstanceName> {
         match self {
             Self::Failover { to, .. } | Self::Switchover { to } => to.as_ref(),
         }
     }
 
-    /// One word for people and metrics.
+    /// Returns a one-word name for status output and metrics.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Failover { .. } => "failover",
@@ -55,48 +63,56 @@ impl FenceKind {
     }
 }
 
-/// Why the old holder cannot acknowledge any more (protocol.md D, OUT). `apply` finds the proof
-/// itself; this is what it found, for the audit chain and the report.
+/// The evidence that the old primary can no longer acknowledge commits, as the fencing proof rule
+/// (D2) requires before a promotion. The replicated state machine finds the proof itself, and
+/// records it for the audit chain and the failover report.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum FencingProof {
-    /// There was no holder.
+    /// The service had no primary.
     #[n(0)]
     NoHolder,
-    /// (a) its `stopped` receipt, proven.
+    /// The old primary's agent has acknowledged the fence, with proof that all server processes
+    /// have exited.
     #[n(1)]
     Stopped,
-    /// (b) an armed lease lapsed; lease mode or degraded.
+    /// The old primary's lease expired while its fencer was guaranteed to kill it at expiry. This
+    /// applies in lease mode, or when commits waited for no standby.
     #[n(2)]
     Lapsed,
-    /// C8: it never confirmed its grant, so it never acted.
+    /// The old primary never confirmed its epoch with a lease renewal, so under the grant
+    /// confirmation rule (C8) it never acted as a primary.
     #[n(3)]
     NeverActed,
-    /// (c) the replication quorum of every set in A was revoked.
+    /// In every set of synchronous standbys that the old primary could use, so many members have
+    /// detached that no commit can reach its quorum.
     #[n(4)]
     QuorumRevoked,
-    /// (e) an approval named the unproven fence.
+    /// Approvers allowed the promotion without proof that the old primary has stopped.
     #[n(5)]
     Approved,
-    /// (f) it resigned.
+    /// The old primary shut down cleanly for a switchover, and reported its final position.
     #[n(6)]
     Resigned,
-    /// (g) its hold limit has passed (K6).
+    /// The old primary's time limit for failsafe mode has passed, so its fencer has killed it. See
+    /// the failsafe expiry rule (K6).
     #[n(7)]
     HoldLapsed,
-    /// (d) a hook verified that its host is off (D14).
+    /// A fence hook verified that the old primary's host is powered off. See the verified fence
+    /// hook rule (D14).
     #[n(8)]
     SwitchedOff,
 }
 
 impl FencingProof {
-    /// The proof as the API names it. No release rewords this.
+    /// Returns the text by which the API identifies this proof. The text never changes between
+    /// releases.
     pub fn as_str(self) -> &'static str {
         sentence::recorded_template(&self.reason())
     }
 
-    /// The proof as a code.
+    /// Returns the proof as a structured reason code.
     pub const fn reason(self) -> Reason {
         match self {
             Self::NoHolder => reason!(out_no_holder),
@@ -114,27 +130,30 @@ impl FencingProof {
 
 fields_as_reason!(FencingProof);
 
-/// Why the candidate holds everything that may have been acknowledged (protocol.md D, COMPLETE).
+/// The evidence that the candidate has every commit that may have been acknowledged, or that the
+/// loss is allowed. The candidate completeness rule (D3) requires this before a promotion.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum CompletenessProof {
-    /// The first grant of a service: there was nothing to hold.
+    /// The candidate is the service's first primary, so there are no earlier commits to preserve.
     #[n(0)]
     First,
-    /// It holds the end of the old holder's shutdown.
+    /// The candidate has the old primary's WAL up to the end of its clean shutdown.
     #[n(1)]
     HoldsResign,
-    /// It is the last holder itself.
+    /// The candidate is itself the most recent primary.
     #[n(2)]
     LastHolder,
-    /// It holds the maximum of enough recruits of every set in C.
+    /// For every set of synchronous standbys that may hold acknowledged commits, enough members
+    /// have detached and reported their final LSN to include one with the last commit. The
+    /// candidate has at least as much WAL as each of them.
     #[n(3)]
     Recruits,
-    /// The loss is within the policy's bound (lease mode).
+    /// The possible data loss is within the bound that the policy allows in lease mode.
     #[n(4)]
     WithinBound,
-    /// The loss is within what an approval allows.
+    /// The possible data loss is within what the approvers allowed.
     #[n(5)]
     Approved,
     /// The service is a program without data.
@@ -144,7 +163,8 @@ pub enum CompletenessProof {
 }
 
 impl CompletenessProof {
-    /// The proof as the API names it. No release rewords this.
+    /// Returns the text by which the API identifies this proof. The text never changes between
+    /// releases.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NoData => "the service has no data",
@@ -152,7 +172,7 @@ impl CompletenessProof {
         }
     }
 
-    /// The proof as a code.
+    /// Returns the proof as a structured reason code.
     pub const fn reason(self) -> Reason {
         match self {
             Self::First => reason!(complete_first),
@@ -168,22 +188,24 @@ impl CompletenessProof {
 
 fields_as_reason!(CompletenessProof);
 
-/// What a promotion could lose (protocol.md H).
+/// The amount of acknowledged data that a promotion could lose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DataLoss {
-    /// Milliseconds of acknowledged writes, a guarantee under A1; `None`: not known.
+    /// Upper bound on the lost writes in milliseconds, guaranteed under the bounded clock drift
+    /// assumption (A1). `None` if unknown.
     #[n(0)]
     pub ms: Option<u64>,
-    /// Bytes of WAL, an estimate; `None`: not known.
+    /// Estimate of the lost WAL in bytes. `None` if unknown.
     #[n(1)]
     pub bytes: Option<u64>,
 }
 
 impl DataLoss {
-    /// It lacks nothing.
+    /// No data is lost.
     pub const ZERO: Self = Self { ms: Some(0), bytes: Some(0) };
 
-    /// Both, one after the other; what is not known of one is not known of the sum.
+    /// Returns the sum of two successive losses. If a figure is unknown in either loss, it is
+    /// unknown in the sum.
     pub fn plus(self, other: Self) -> Self {
         let sum = |one: Option<u64>, two: Option<u64>| Some(one?.saturating_add(two?));
         Self { ms: sum(self.ms, other.ms), bytes: sum(self.bytes, other.bytes) }
@@ -191,7 +213,7 @@ impl DataLoss {
 }
 
 impl DataLoss {
-    /// The figures as a code with fields.
+    /// Returns the loss as a structured reason code.
     pub fn reason(&self) -> Reason {
         reason!(loss, ms = self.ms, bytes = self.bytes)
     }
@@ -199,43 +221,51 @@ impl DataLoss {
 
 fields_as_reason!(DataLoss);
 
-/// Consent of people to go on with less than the proofs.
+/// Refers to an approval that allows a promotion without all of the usual proofs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromotionConsent {
-    /// The approval, by the revision that opened it.
+    /// The id of the approval request, which is the revision that opened it.
     pub approval: Revision,
 }
 
-/// Where an operation stands. Committed before the phase's action starts.
+/// The current phase of a failover or switchover. Each phase is committed to the Raft log before
+/// its actions begin.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum RoleChangePhase {
-    /// The old primary is being fenced, the standbys detached and recruited.
+    /// The old primary is being fenced, while the standbys detach from it and replay their
+    /// remaining WAL.
     #[n(0)]
     Fence,
-    /// People are asked.
+    /// The role change is waiting for approval.
     #[n(1)]
     Approval,
-    /// The new epoch is granted; the new primary renews, promotes, verifies.
+    /// The candidate has been granted the new epoch. It confirms the epoch with a lease renewal, is
+    /// promoted, and verifies the promotion.
     #[n(2)]
     Promote,
-    /// The write route is open; standbys are brought back.
+    /// Writes are routed to the new primary, and the other instances are rejoining as its standbys.
     #[n(3)]
     Repair,
-    /// Over: the service is as redundant as declared, or as it can be.
+    /// The role change has finished. The service has its declared redundancy, or as much of it as
+    /// is possible.
     #[n(4)]
     Done,
-    /// Given up before the grant, the old primary is primary again.
+    /// The role change was aborted before a new primary was chosen, and the old primary keeps its
+    /// role.
     #[n(5)]
     GivenUp,
-    /// A switchover before its fence: the primary serves, and writes out what a stop would have to
-    /// write. Also a failover that asks before its fence.
-    /// Here, because a phase's place is its number in the log.
+    /// Fencing has not begun. In a switchover, the primary still serves clients and runs a
+    /// checkpoint to shorten its shutdown. A failover is in this phase while it waits for an
+    /// approval that must precede fencing.
+    ///
+    /// This variant is out of chronological order, because a phase's position is its number in the
+    /// Raft log.
     #[n(6)]
     Prepare,
-    /// A switchover before its fence: the primary has prepared, and is in no route any more. It
-    /// serves the sessions that are open, and the switchover waits for routers.
+    /// A switchover has removed the primary from all routes, and waits for the routers to notice
+    /// before fencing begins. The primary still serves its existing sessions.
     #[n(7)]
     Drain,
 }
@@ -252,12 +282,13 @@ worded!(RoleChangePhase {
 });
 
 impl RoleChangePhase {
-    /// Whether it is announced and has no fence yet.
+    /// Returns true if the role change has been announced, but fencing of the old primary has not
+    /// begun.
     pub const fn is_before_fence(self) -> bool {
         matches!(self, Self::Prepare | Self::Drain)
     }
 
-    /// Whether nothing more will happen.
+    /// Returns true if the role change has finished or was aborted.
     pub const fn is_finished(self) -> bool {
         matches!(self, Self::Done | Self::GivenUp)
     }

@@ -1,7 +1,9 @@
-//! How far an instance's WAL reaches, and when one position covers another.
+//! WAL positions, and the test for whether one position includes another.
 //!
-//! Positions are compared only within one data generation, only flushed ends, and by the epoch that
-//! the WAL itself carries first: timeline numbers can repeat (protocol.md B, D).
+//! An LSN alone cannot order the WAL of instances that followed different primaries, and timeline
+//! numbers can repeat. A position is therefore compared first by the epoch that is written in the
+//! WAL itself, and then by LSN. Only flushed positions are compared, and only within one data
+//! generation: a clone or a rewind begins a new one.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +17,8 @@ use crate::reason::Reason;
 use crate::reason::fields_as_reason;
 use crate::reason::fields_as_text;
 
-/// A byte position in PostgreSQL's WAL; printed as PostgreSQL prints it.
+/// A log sequence number: a byte position in PostgreSQL's WAL. It is displayed in PostgreSQL's
+/// format, such as `16/B374D848`.
 #[derive(
     Clone,
     Copy,
@@ -42,7 +45,7 @@ impl fmt::Display for Lsn {
 
 fields_as_text!(Lsn);
 
-/// Not two hexadecimal numbers with a slash between them.
+/// Error for text that is not an LSN, that is, not two hexadecimal numbers separated by a slash.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no WAL position; one looks like 16/B374D848")]
 pub struct ParseLsnError(pub String);
@@ -65,9 +68,10 @@ impl FromStr for Lsn {
     }
 }
 
-/// How far an instance's flushed WAL reaches. The order of the fields is the order of comparison;
-/// within one WAL-borne epoch there is one timeline, so that its number decides nothing that the
-/// epoch and the end do not.
+/// The end of an instance's flushed WAL.
+///
+/// Positions are compared by epoch first and then by LSN, so the order of the fields matters. Each
+/// epoch has only one timeline, so the timeline number never decides a comparison.
 #[derive(
     Clone,
     Copy,
@@ -84,26 +88,29 @@ impl FromStr for Lsn {
     Decode,
 )]
 pub struct Position {
-    /// The highest epoch written into the WAL, by the first transaction after a promotion.
+    /// The highest epoch found in the WAL. A new primary writes its epoch in the first transaction
+    /// after its promotion.
     #[n(0)]
     pub epoch: Epoch,
-    /// End of the WAL that is flushed.
+    /// The LSN at which the flushed WAL ends.
     #[n(1)]
     pub end: Lsn,
-    /// The timeline it ends on, for people and for the check of ancestry.
+    /// The timeline on which the WAL ends. It is shown to operators, and used to check timeline
+    /// ancestry.
     #[n(2)]
     pub timeline: u32,
 }
 
 impl Position {
-    /// Whether everything up to `other` is held here too.
+    /// Returns true if this position is at or beyond `other`, comparing the epoch first and then
+    /// the LSN.
     pub fn covers(&self, other: &Self) -> bool {
         (self.epoch, self.end) >= (other.epoch, other.end)
     }
 }
 
 impl Position {
-    /// The position as a code with fields.
+    /// Returns the position as a structured reason code.
     pub fn reason(&self) -> Reason {
         reason!(position, end = self.end, timeline = self.timeline, epoch = self.epoch)
     }

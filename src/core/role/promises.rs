@@ -1,4 +1,10 @@
-//! The promises of a renewal that rest on standbys, which are their *witnesses* (protocol.md K7, H7).
+//! Guarantees that a primary makes in its lease renewals, and that depend on particular standbys,
+//! called its *witnesses*.
+//!
+//! One guarantee limits how long an asynchronous primary continues in failsafe mode, under the
+//! witness confirmation rule (K7). The other limits how far the witnesses may lag, under the
+//! recovery point deadline rule (H7). If the primary becomes unreachable, the coordinators use its
+//! last committed guarantees to prove that it has stopped, and to bound the data loss.
 
 use std::collections::BTreeSet;
 
@@ -8,46 +14,54 @@ use serde::{Deserialize, Serialize};
 use crate::id::{InstanceName, Nonce};
 use crate::mutant::{Mutant, leaves_out};
 
-/// The promises of one renewal. They count only if the holder is armed.
+/// The guarantees in one lease renewal that depend on particular standbys (witnesses). They count
+/// only if the fencer is guaranteed to kill the primary at its deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct WitnessPromises {
-    /// `None`: in lease mode the primary ends with its lease.
+    /// The limit on failsafe mode for an asynchronous (lease mode) primary. `None` means that such
+    /// a primary stops when its lease expires.
     #[n(0)]
     pub hold: Option<FailsafePromise>,
-    /// `None`: no hard RPO is in force.
+    /// The limit on replication lag. `None` if no hard RPO is in effect.
     #[n(1)]
     pub rpo: Option<RpoPromise>,
 }
 
-/// K7: past its lease, the primary runs for at most a ttl after a write that each witness has flushed.
+/// A primary's guarantee about failsafe mode: after its lease expires, it runs for at most one TTL
+/// beyond the last write that all listed standbys have flushed. Detaching one of them therefore
+/// stops the primary. See the witness confirmation rule (K7).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FailsafePromise {
-    /// Empty: no other instance may be primary, and the hold has no end.
+    /// The standbys that must keep flushing the primary's writes. Empty if no other instance can
+    /// become the primary, in which case failsafe mode never ends.
     #[n(0)]
     pub witnesses: BTreeSet<InstanceName>,
-    /// The run of the fencer that guards the primary.
+    /// Identifies the run of the fencer process that enforces this guarantee.
     #[n(1)]
     pub run: Nonce,
 }
 
-/// H7: no witness lacks the acknowledged commits of more than this time.
+/// A primary's guarantee that none of the listed standbys lacks more than `ms` milliseconds of
+/// acknowledged commits. See the recovery point deadline rule (H7).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RpoPromise {
-    /// The time.
+    /// The recovery point objective, in milliseconds.
     #[n(0)]
     pub ms: u64,
-    /// Standbys in other regions.
+    /// The standbys in other regions to which the guarantee applies.
     #[n(1)]
     pub witnesses: BTreeSet<InstanceName>,
 }
 
 impl WitnessPromises {
-    /// The form in a report.
+    /// Returns the guarantees in the form that a renewal's report stores: boxed, or `None` if there
+    /// are none.
     pub fn into_boxed_option(self) -> Option<Box<Self>> {
         (self != Self::default()).then(|| Box::new(self))
     }
 
-    /// The promises that keep both these and the others.
+    /// Returns the stricter combination of both sets of guarantees: the witnesses of both, and the
+    /// smaller RPO. Failsafe mode is allowed only if both allow it.
     #[must_use]
     pub fn stricter_with(&self, other: &Self) -> Self {
         let own = self

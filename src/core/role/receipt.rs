@@ -1,5 +1,10 @@
-//! Receipts: what an instance has proved about itself under a fence; each is a pledge (protocol.md
-//! D), fsynced by the agent before it is sent.
+//! Fence acknowledgements: an instance's statement, during a failover or switchover, that it has
+//! stopped or has detached from the old primary.
+//!
+//! The coordinators use these statements to prove that the old primary can no longer commit, and
+//! that the candidate has all acknowledged WAL. Under the durable fence acknowledgement rule (D1),
+//! the agent fsyncs each one before sending it. Otherwise a standby could restart, forget its
+//! promise and reconnect, and the old primary could complete a commit that the new primary lacks.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -8,21 +13,25 @@ use super::position::Position;
 use crate::id::{InstanceName, Nonce, Revision};
 use crate::reason::fields_as_text;
 
-/// What a receipt says. A later one of the list says more about the same fence.
+/// What an instance states in a fence acknowledgement. For the same fence, a later variant is a
+/// stronger statement than an earlier one.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum FenceAckKind {
-    /// No upstream on disk, no walreceiver: it acknowledges nothing for any primary.
+    /// The standby has no WAL receiver and no upstream configured on disk, so it acknowledges no
+    /// commits for any primary.
     #[n(0)]
     Detached,
-    /// And everything it has received is flushed and replayed: its position stands.
+    /// The standby has detached, and has flushed and replayed all WAL that it received, so its
+    /// position is final.
     #[n(1)]
     Recruited,
-    /// No process of the data directory, closed on disk.
+    /// No process is running on the data directory, which is configured to reject clients.
     #[n(2)]
     Stopped,
-    /// Stopped in order by a switchover; the position is the end of the shutdown record.
+    /// The primary shut down cleanly for a switchover. Its position is the end of the shutdown
+    /// checkpoint record.
     #[n(3)]
     Resigned,
 }
@@ -36,33 +45,38 @@ worded!(FenceAckKind {
 
 fields_as_text!(FenceAckKind);
 
-/// One receipt.
+/// A fence acknowledgement: an instance's durable statement that it has stopped, or has detached
+/// from the old primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Receipt {
-    /// Whose.
+    /// The instance that makes the statement.
     #[n(0)]
     pub instance: InstanceName,
-    /// For which fence.
+    /// Identifies the fence (of a failover or switchover) that is being acknowledged.
     #[n(1)]
     pub fence: Revision,
-    /// What it proves.
+    /// What the instance states: that it has detached, replayed its WAL, stopped or shut down
+    /// cleanly.
     #[n(2)]
     pub proof: FenceAckKind,
-    /// How far its flushed WAL reaches. Not known of an instance that is down.
+    /// The end of the instance's flushed WAL. `None` if it is unknown, as for an instance that is
+    /// down.
     #[n(3)]
     pub position: Option<Position>,
-    /// The start in which it was sent: boot counter and nonce that the log accepted (B, as
-    /// docs/adr/0010 corrects it). A receipt of another start does not count.
+    /// The start counter of the agent that sent this acknowledgement. Together with `nonce`, it
+    /// must match the agent start that the Raft log has accepted, or the acknowledgement does not
+    /// count. See the start counter rule (B3) and docs/adr/0010.
     #[n(4)]
     pub boot: u64,
-    /// The nonce of that start.
+    /// The random id of the agent start in which this acknowledgement was sent.
     #[n(5)]
     pub nonce: Nonce,
-    /// Data generation: positions of two generations are not compared.
+    /// The generation of the data directory, which changes at each clone or rewind. Positions from
+    /// different generations are not compared.
     #[n(6)]
     pub generation: u64,
-    /// For `Stopped` and `Resigned`: whether the end of every process was seen by namespace or
-    /// cgroup, and not only looked for.
+    /// For `Stopped` and `Resigned`: true if the kernel confirmed, through the PID namespace or the
+    /// cgroup, that every process has exited. False if the fencer only searched for processes.
     #[n(7)]
     pub is_proven: bool,
 }

@@ -1,6 +1,10 @@
-//! What a renewal of a role's lease says beside its number (protocol.md C4): how the holder is tied to
-//! its fencer, how far its WAL reached when, and which pause, policy and sync set it acts by. The last
-//! committed one is all that is known of a holder that falls silent.
+//! The report that a primary's agent includes in each lease renewal.
+//!
+//! It states whether the fencer is guaranteed to kill the primary, how far the WAL had reached at
+//! what time, and which maintenance pause, policy and synchronous standbys are in effect. If the
+//! primary becomes unreachable, its last committed report is all that the coordinators know. Under
+//! the logged lease expiry rule (C4), that report decides what the expiry proves, so no decision
+//! depends on the memory of one Raft leader.
 
 use std::fmt;
 
@@ -14,8 +18,8 @@ use crate::id::Revision;
 use crate::state::legacy::report::StoredReport;
 use crate::time::Micros;
 
-/// An instant on a holder's CLOCK_BOOTTIME, in microseconds. It means something only beside another
-/// one of the same [`MachineBoot`].
+/// A time on the primary host's `CLOCK_BOOTTIME`, in microseconds. It can be compared only with
+/// another time from the same [`MachineBoot`].
 #[derive(
     Clone,
     Copy,
@@ -34,7 +38,8 @@ use crate::time::Micros;
 #[cbor(transparent)]
 pub struct HolderInstant(#[n(0)] pub u64);
 
-/// Which boot of which machine instants belong to: drawn from the kernel's boot id.
+/// Identifies one boot of one machine, derived from the kernel's boot id. Clock readings are
+/// comparable only within one boot.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode,
 )]
@@ -42,12 +47,12 @@ pub struct HolderInstant(#[n(0)] pub u64);
 pub struct MachineBoot(#[n(0)] pub u64);
 
 impl HolderInstant {
-    /// So much later.
+    /// Returns this instant advanced by `time`.
     pub const fn plus(self, time: Micros) -> Self {
         Self(self.0.saturating_add(time.0))
     }
 
-    /// Time since `earlier`; nothing if that is the later one.
+    /// Returns the time since `earlier`, or zero if `earlier` is actually later.
     pub const fn since(self, earlier: Self) -> Micros {
         Micros(self.0.saturating_sub(earlier.0))
     }
@@ -59,60 +64,69 @@ impl fmt::Display for HolderInstant {
     }
 }
 
-/// How far a holder's flushed WAL reached, and when it was asked: everything up to there was written
-/// by then, and what was acknowledged up to `sampled` lies below it or at it.
+/// A sample of how far a primary's flushed WAL had reached at a given time. Every commit
+/// acknowledged before that time is at or below the sampled position, which lets the coordinators
+/// bound the data loss of a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Watermark {
-    /// The end of its WAL.
+    /// The end of the primary's flushed WAL.
     #[n(0)]
     pub at: Position,
-    /// Read *before* the end was asked for: what was acknowledged until then lies below the end.
+    /// The time of the sample. It is read *before* the WAL position is queried, so that every
+    /// commit acknowledged by then is included in the position.
     #[n(1)]
     pub sampled: HolderInstant,
 }
 
-/// What a renewal says of its holder.
+/// The state of a primary, as its agent reports it in each lease renewal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "StoredReport", into = "StoredReport")]
 pub struct HolderReport {
-    /// Whether what it guards can outlive its fencer. A disarmed fencer is as weak as none.
+    /// Whether the fencer is guaranteed to kill the server when the lease expires. A fencer whose
+    /// deadline has been removed guarantees nothing.
     #[n(0)]
     pub armed: FencerGuarantee,
-    /// Boot of the machine that the instants belong to.
+    /// The machine boot to which the times in this report belong.
     #[n(1)]
     pub boot: MachineBoot,
-    /// When the renewal was sent first: the lease counts from there (C1).
+    /// When the renewal was first sent. The lease counts from this time, under the early holder
+    /// expiry rule (C1).
     #[n(2)]
     pub sent: HolderInstant,
-    /// The newest watermark; `None`: its database has not been heard yet.
+    /// The newest sample of the primary's WAL position. `None` if the database has not answered
+    /// yet.
     #[n(3)]
     pub watermark: Option<Watermark>,
-    /// The pause that is in force at the holder: its fencer has no deadline, or may have none from
-    /// here on (E5). `None`: armed, and under no pause.
+    /// The maintenance pause (E5) in effect on the primary, during which its fencer has no deadline
+    /// or may lose it at any time. `None` if the primary is not paused.
     #[n(4)]
     pub pause: Option<Revision>,
-    /// Revision of the service's declaration that it acts by (C7).
+    /// Revision of the service declaration whose policy the agent follows. Under the safer policy
+    /// rule (C7), this tells the coordinators when a policy change has reached the primary.
     #[n(5)]
     pub policy: Revision,
-    /// The sync set whose names are in force.
+    /// Revision of the set of synchronous standbys that is in effect on the primary.
     #[n(6)]
     pub set: Option<Revision>,
-    /// The fencer ends the primary at most so many milliseconds after `sent`, unless a later renewal is
-    /// committed (K5). 0: no such promise. It counts only if the holder is armed.
+    /// The failsafe time limit (K5): unless a later renewal is committed, the fencer kills the
+    /// primary at most this many milliseconds after `sent`. 0 means no limit. The limit counts only
+    /// if `armed` guarantees the kill.
     #[n(7)]
     pub hold_limit_ms: u64,
-    /// The promises that rest on standbys; `None`: there is none.
+    /// The guarantees about failsafe mode and the RPO that depend on particular standbys. `None` if
+    /// there are none.
     #[n(8)]
     pub promises: Option<Box<WitnessPromises>>,
 }
 
-/// When the last process of a holder had ended: beside a receipt that says that it did.
+/// The time by which the last process of an old primary had exited. It accompanies the agent's
+/// acknowledgement that the primary has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct StopInstant {
-    /// Boot of the machine.
+    /// The machine boot to which `at` belongs.
     #[n(0)]
     pub boot: MachineBoot,
-    /// Nothing was left by then.
+    /// No server process was left at this time.
     #[n(1)]
     pub at: HolderInstant,
 }

@@ -1,4 +1,9 @@
-//! Sync sets: which standbys may acknowledge a commit, and how many must.
+//! The set of synchronous standbys: which standbys may acknowledge a commit, and how many of them
+//! must.
+//!
+//! With `k` of `n` standbys required, any `n - k + 1` members include one that has each
+//! acknowledged commit. Once that many have detached, the old primary also cannot complete another
+//! commit. A failover in quorum mode relies on both facts.
 
 use std::collections::BTreeSet;
 
@@ -10,40 +15,45 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_reason;
 
-/// `k` of the members hold a commit before it is acknowledged (protocol.md D). A set without
-/// members is the degraded set: commits wait for no standby, shown as `unprotected`.
+/// A set of synchronous standbys: a commit is acknowledged once `k` of the members have it. A set
+/// without members is *degraded*: commits wait for no standby, which is displayed as `unprotected`.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
 pub struct SyncSet {
-    /// The epoch of the holder that acknowledges under it.
+    /// The epoch of the primary that uses this set.
     #[n(0)]
     pub epoch: Epoch,
-    /// Revision of the entry that committed it: its name.
+    /// Revision of the Raft log entry that created the set. It also serves as the set's id.
     #[n(1)]
     pub revision: Revision,
-    /// The standbys that count.
+    /// The standbys that may acknowledge a commit.
     #[n(2)]
     pub members: BTreeSet<InstanceName>,
-    /// How many of them are enough; 0 only for the degraded set.
+    /// Number of members that must acknowledge each commit. It is 0 only for a degraded set, in
+    /// which commits wait for no standby.
     #[n(3)]
     pub k: u32,
 }
 
 impl SyncSet {
-    /// Whether commits wait for no standby.
+    /// Returns true if commits wait for no standby.
     pub fn is_degraded(&self) -> bool {
         self.k == 0
     }
 
-    /// The fewest members that always include one of the `k` that acknowledged: `|S| - k + 1`
-    /// (protocol.md D, OUT (c) and COMPLETE). `None` for the degraded set, which no number meets.
+    /// Returns the smallest number of members that always includes one of the `k` that acknowledged
+    /// a commit: `members - k + 1`.
+    ///
+    /// That many members must detach to satisfy the fencing proof (D2) and candidate completeness
+    /// (D3) rules. `None` for a degraded set, where no number of standbys is enough.
     pub fn fencing_quorum(&self) -> Option<usize> {
         let k = usize::try_from(self.k).ok().filter(|k| *k > 0)?;
         Some((self.members.len() + 1).saturating_sub(k))
     }
 
-    /// Whether `have` are enough of them.
+    /// Returns true if `have` contains enough members of this set to include one that has each
+    /// acknowledged commit. `have` must not contain duplicates.
     pub fn has_fencing_quorum<'a>(&self, have: impl IntoIterator<Item = &'a InstanceName>) -> bool {
         let present = have.into_iter().filter(|name| self.members.contains(*name)).count();
         self.fencing_quorum().is_some_and(|quorum| present >= quorum)
@@ -51,7 +61,7 @@ impl SyncSet {
 }
 
 impl SyncSet {
-    /// The set as a code with fields.
+    /// Returns the set as a structured reason code.
     pub fn reason(&self) -> Reason {
         if self.is_degraded() {
             return reason!(unprotected_set);

@@ -1,15 +1,15 @@
-//! How long a router waits for a health check, by its distance from the agents.
+//! Derives a router's health check timeouts from its round-trip time to the agents.
 //!
-//! TCP decides the limits. A connection needs one round trip, and its request another one. If one of the
-//! first two packets is lost, the kernel sends it again after a second. It repeats a lost request after
-//! 200 ms, or after three round trips if that is longer.
+//! The timeouts follow from TCP's behavior. Connecting takes one round trip, and the request takes
+//! another. The kernel retransmits a lost handshake packet after one second, and a lost request
+//! after 200 ms or three round trips, whichever is longer.
 
-/// Milliseconds that a router may need for a session to an instance. A second is not enough: with one
-/// packet of 200 lost, one session of 100 would fail.
+/// A router's timeout for connecting to an instance. One second is not enough: if one packet in 200
+/// is lost, one connection in 100 would fail.
 pub const CONNECT_TIMEOUT_MS: u64 = 3_000;
-/// The shortest time in which a kernel repeats a lost request, and the agent's work.
+/// The kernel's minimum retransmission timeout, plus time for the agent to respond.
 const MIN_RESPONSE_TIMEOUT_MS: u64 = 250;
-/// The longest distance that counts: no place on earth is farther away.
+/// The cap on a measured round trip. No place on earth is farther away.
 const MAX_ROUND_TRIP_MS: u32 = 1_000;
 
 /// Milliseconds from a router to the farthest agent and back.
@@ -17,11 +17,11 @@ const MAX_ROUND_TRIP_MS: u32 = 1_000;
 pub struct RoundTrip(pub u32);
 
 impl RoundTrip {
-    /// Within a region: checks need no allowance.
+    /// A round trip within one region, for which health checks need no extra time.
     pub const NEAR: Self = Self(5);
 
-    /// The farthest of these, in microseconds, rounded up so that two measurements give the same
-    /// configuration. `None`: nothing was measured.
+    /// Returns the longest of the measured round trips, rounded up so that repeated measurements
+    /// yield the same configuration. Returns `None` if there are no measurements.
     pub fn farthest(measured_us: impl IntoIterator<Item = u64>) -> Option<Self> {
         let ms = measured_us.into_iter().max()?.div_ceil(1_000);
         let step = if ms <= 50 { 5 } else { 20 };
@@ -29,12 +29,14 @@ impl RoundTrip {
         Some(Self(u32::try_from(ms).unwrap_or(MAX_ROUND_TRIP_MS)))
     }
 
-    /// Milliseconds for the connection of a check. One round trip is enough, unless a queue is full.
+    /// Returns the time to allow for connecting a health check. One round trip is enough, unless a
+    /// queue is full.
     pub fn check_connect_ms(self) -> u64 {
         if self <= Self::NEAR { 0 } else { u64::from(self.0) * 2 + 10 }
     }
 
-    /// Milliseconds for the answer to a check, so that one lost packet does no harm.
+    /// Returns the time to allow for a health check's response, long enough to tolerate one lost
+    /// packet.
     pub fn check_timeout_ms(self) -> u64 {
         if self <= Self::NEAR {
             MIN_RESPONSE_TIMEOUT_MS

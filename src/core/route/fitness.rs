@@ -1,15 +1,16 @@
-//! Which standbys take reads, as the leader judges it from what their agents say.
+//! Decides which standbys serve reads. The Raft leader makes this decision from the agents'
+//! reports, with hysteresis:
 //!
-//! The judgement has hysteresis:
-//!
-//! - A plain fact (no standby runs there any more) counts at once.
-//! - A fault that may pass (a lag, a broken stream, a slow login) counts after it lasted.
-//! - A standby that was out comes back after it was well for a while.
-//! - Missing news changes nothing (fail-static). A standby that stopped reporting may serve as well
-//!   as before. While the nodes are gone, the last judgement is all that there is.
-//! - The first plain look at an instance counts at once if nothing was said of it before. A fault
-//!   that may pass must last even then: a leader that has just been started must not take back what
-//!   others know.
+//! - A definite fact (the instance is no longer a standby) takes effect immediately.
+//! - A possibly transient fault (lag, a broken stream, a slow login) takes effect only after it has
+//!   persisted.
+//! - An excluded standby returns after it has been healthy for a while.
+//! - Missing reports change nothing (fail-static), because a standby whose agent is silent may
+//!   serve as well as before. While the coordinators are unreachable, the last decision stays in
+//!   effect.
+//! - For an instance without an earlier decision, the first definite observation takes effect
+//!   immediately. A transient fault must persist even then, so that a newly started leader does not
+//!   overturn what the other coordinators know.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,33 +21,35 @@ use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, ServerRunState, WalReceiverStatus};
 use crate::time::{ClockReading, Micros};
 
-/// A standby that lags by more takes no more reads: one segment of WAL.
+/// A standby that lags by more than this (one WAL segment) stops serving reads.
 pub const MAX_READ_LAG_BYTES: u64 = 16 << 20;
-/// It must be this near to take them again.
+/// An excluded standby serves reads again only when its lag is at most this.
 const READMIT_LAG_BYTES: u64 = MAX_READ_LAG_BYTES / 2;
-/// What may pass counts after this long.
+/// How long a possibly transient fault must last before a standby is excluded from reads.
 const EXCLUDE_AFTER: Micros = Micros::from_ms(2_000);
-/// A standby that was out is back after so long without a fault.
+/// How long an excluded standby must be healthy before it serves reads again.
 const READMIT_AFTER: Micros = Micros::from_ms(1_000);
-/// A smaller lag is told as 0: no router needs it, and it changes all the time.
+/// A lag below this is reported as 0, because it changes constantly and no router needs it.
 const MIN_REPORTED_LAG_BYTES: u64 = 64 << 10;
-/// An older report says nothing: ten intervals of an agent.
+/// Older reports are ignored. This is ten times an agent's reporting interval.
 const MAX_REPORT_AGE: Micros = Micros::from_ms(2_000);
 
-/// What is said of one instance to all nodes.
+/// Whether one instance should serve reads, as the Raft leader announces it to all coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadFitness {
-    /// It is a standby that takes reads.
+    /// True if the instance is a standby that serves reads.
     pub reads: bool,
-    /// How far its replay is behind the primary, rounded up to a power of two; 0 is less than 64 KiB.
+    /// The standby's replay lag, rounded up to a power of two. 0 means less than 64 KiB.
     pub lag_bytes: u64,
-    /// Where its agent answers health checks, as it said it; empty: it has not.
+    /// The address at which the instance's agent answers health checks. Empty if the agent has not
+    /// reported one.
     pub check: String,
 }
 
 impl ReadFitness {
-    /// `host:port` where its agent answers health checks; empty: it has not said. `address`: the
-    /// instance's own, whose host it is where it named none.
+    /// Returns the `host:port` at which the agent answers health checks, or an empty string if it
+    /// is unknown. If the agent reported only a port, the host is taken from the instance's
+    /// `address`.
     pub fn health_check_address(&self, address: &str) -> String {
         match (self.check.strip_prefix(':'), address.rsplit_once(':')) {
             (Some(port), Some((host, _))) => format!("{host}:{port}"),
@@ -54,7 +57,8 @@ impl ReadFitness {
         }
     }
 
-    /// Share of the reads, in percent of a standby that is up to date.
+    /// Returns the standby's load-balancing weight, as a percentage of an up-to-date standby's
+    /// weight.
     pub fn weight(&self) -> u32 {
         match self.lag_bytes {
             0..=0x10_0000 => 100,
@@ -64,38 +68,40 @@ impl ReadFitness {
     }
 }
 
-/// How an instance looks at one moment.
+/// An instance's ability to serve reads according to a single report, before hysteresis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadHealth {
     Well,
-    /// It may pass.
+    /// The standby has a fault that may be transient.
     Poor,
-    /// It is no standby, replays nothing, or would refuse the application.
+    /// The instance is not a standby, has paused or delayed replay, or would refuse the
+    /// application.
     Not,
 }
 
-/// The leader's memory of one instance.
+/// The Raft leader's hysteresis state for deciding whether one instance serves reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FitnessTracker {
-    /// `None`: nothing was said of this instance yet.
+    /// The current decision, or `None` if none has been made yet.
     fitness: Option<ReadFitness>,
-    /// Since when it looks otherwise than it is counted.
+    /// Since when the reports have contradicted the current decision.
     differs_since: Option<ClockReading>,
 }
 
 impl FitnessTracker {
-    /// One that goes on from what another leader said last, if that was heard.
+    /// Creates a tracker that continues from the previous Raft leader's last decision, if that is
+    /// known.
     pub fn resume(fitness: Option<ReadFitness>) -> Self {
         Self { fitness, differs_since: None }
     }
 
-    /// What is said of it.
+    /// Returns the current decision, or `None` if none has been made yet.
     pub fn fitness(&self) -> Option<&ReadFitness> {
         self.fitness.as_ref()
     }
 
-    /// Looks again; whether what is said of it has changed. `head`: where the WAL of the primary ends, as it
-    /// said last.
+    /// Updates the decision from the instance's latest report, and returns true if it changed.
+    /// `head` is the end of WAL that the primary last reported.
     pub fn update(
         &mut self,
         fact: Option<&InstanceFact>,
@@ -126,7 +132,8 @@ impl FitnessTracker {
         self.fitness != before
     }
 
-    /// Whether it takes reads by now; `None`: that cannot be said yet.
+    /// Returns whether the instance should serve reads after hysteresis, or `None` if that cannot
+    /// be decided yet.
     fn apply_hysteresis(&mut self, health: ReadHealth, now: ClockReading) -> Option<bool> {
         let counted = self.fitness.as_ref().map(|fitness| fitness.reads);
         let patience = match (counted, health) {
@@ -147,17 +154,17 @@ impl FitnessTracker {
     }
 }
 
-/// How far its replay is behind the primary. A standby that receives nothing knows of nothing to replay, so
-/// its own word is not enough. The primary's word is the older one of the two: what it had written by then is
-/// missing for certain.
+/// Returns a standby's replay lag in bytes. Its own figure is not enough, because a standby that
+/// receives no WAL sees no backlog. The primary's report is the older of the two, so any WAL up to
+/// `head` that the standby lacks is certainly missing.
 fn lag(seen: &Observation, head: Option<Lsn>) -> u64 {
     let missing = head.zip(seen.position).map_or(0, |(head, own)| head.0.saturating_sub(own.end.0));
     seen.total_lag_bytes().max(missing)
 }
 
 fn classify_health(seen: &Observation, lag: u64, counted: bool) -> ReadHealth {
-    // A standby that replays nothing has old data, however near it is. The lag alone does not show
-    // this: it stops growing after the last write.
+    // A standby that is not replaying serves stale data however small its lag is. The lag alone
+    // does not show this, because it stops growing after the last write.
     if seen.run_state != ServerRunState::Standby
         || seen.condition(ConditionKind::ReplayPaused).is_some()
         || seen.condition(ConditionKind::ApplicationRefused).is_some()
@@ -176,7 +183,8 @@ fn classify_health(seen: &Observation, lag: u64, counted: bool) -> ReadHealth {
     }
 }
 
-/// Every byte of lag would be a change for every router otherwise.
+/// Rounds a lag up to a power of two. Otherwise every byte of lag would cause an update for every
+/// router.
 fn round_lag(bytes: u64) -> u64 {
     match bytes {
         0..MIN_REPORTED_LAG_BYTES => 0,

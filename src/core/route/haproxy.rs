@@ -1,21 +1,25 @@
-//! A whole configuration of HAProxy for one service: a port for writes, a port for reads.
+//! Generates a complete HAProxy configuration for one service, with one port for writes and one for
+//! reads.
 //!
-//! HAProxy asks each instance's agent what it is. It cannot know of fences, so the order of a flip
-//! is the role change's: the old primary says no before the new one may say yes. Its own traps:
+//! HAProxy polls each instance's agent for its role. It knows nothing about fencing, and relies on
+//! the old primary failing its check before the new one passes. The configuration works around
+//! these properties of HAProxy:
 //!
-//! - Each server is polled in a rhythm of its own, and every server counts as up until its first
-//!   check. So the write port accepts no client while more than one server is up.
-//! - A server that is marked down keeps its sessions unless told otherwise; they must be cut.
-//! - It tries a refused connection again after a second, on the same server: no retries here, the
-//!   client's next attempt comes sooner.
-//! - A check that has no connection within `inter` has failed, whatever the timeouts say. So `inter`
-//!   follows the distance.
-//! - A lost packet delays a connection by a second, and then a check fails. So a server is down only
-//!   after several checks in a row, and the later ones follow at once.
-//! - An agent's weight is a percentage of the server's, rounded down. Of the default weight of 1, all
-//!   below 100 % would be 0. And `leastconn` ignores weights for short sessions.
-//! - Without `maxconn` it makes room for as many sessions as the process may have files, which in
-//!   some containers is a thousand million.
+//! - Each server is polled on its own schedule, and counts as up until its first check. The write
+//!   port therefore accepts no client while more than one server is up.
+//! - A server that is marked down keeps its sessions by default, so they are shut down explicitly.
+//! - A refused connection is retried on the same server after a second. Retries are disabled,
+//!   because the client retries sooner.
+//! - A check fails if it has not connected within `inter`, regardless of the timeouts, so `inter`
+//!   grows with the round-trip time.
+//! - A lost packet delays a connection by a second, which fails a check. A server is therefore
+//!   marked down only after several consecutive failures, and the checks after a failure follow
+//!   immediately.
+//! - An agent's weight is a percentage of the server's weight, rounded down, so with the default
+//!   weight of 1 anything below 100% would be 0. Also, `leastconn` ignores weights for short
+//!   sessions.
+//! - Without `maxconn`, HAProxy allocates for as many sessions as the file descriptor limit allows,
+//!   which in some containers is a billion.
 
 use std::fmt::Write as _;
 
@@ -25,22 +29,24 @@ use super::partition::check_path;
 use crate::id::{InstanceName, PartitionName, ServiceName};
 use crate::spec::ReadWeights;
 
-/// Failed checks in a row that mark a server as down, which cuts every session. With one packet of 200
-/// lost, four of them fail by chance once in some months.
+/// Number of consecutive failed checks that mark a server as down, which terminates all its
+/// sessions. If one packet in 200 is lost, four checks fail by chance once in several months.
 const FAILED_CHECKS_UNTIL_DOWN: u32 = 4;
 /// Milliseconds between the checks that follow a failed one.
 const RECHECK_INTERVAL_MS: u64 = 10;
-/// A session that says nothing for so long is ended; keepalives end those of dead peers sooner.
+/// An idle session is closed after this long. TCP keepalives close the sessions of dead peers
+/// sooner.
 const IDLE_HOURS: u64 = 24;
-/// How many times slower it asks by HTTP beside agent-check.
+/// The factor by which the HTTP check interval grows when agent-check is also in use.
 const HTTP_INTERVAL_FACTOR: u64 = 2;
-/// How many times slower the read port asks; a standby that is late to leave costs one error.
+/// The factor by which the read port's check interval exceeds the write port's. Removing a standby
+/// late costs only one error.
 const READ_INTERVAL_FACTOR: u64 = 5;
 
-/// What is asked of HAProxy.
+/// The inputs from which an HAProxy configuration is generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaproxyConfig {
-    /// The service; names the two ports in what HAProxy says.
+    /// The service, whose name also labels the two ports in HAProxy's logs and statistics.
     pub service: ServiceName,
     /// The partition that these routes are for.
     pub partition: Option<PartitionName>,
@@ -48,45 +54,46 @@ pub struct HaproxyConfig {
     pub write: String,
     /// `host:port` where clients read.
     pub read: String,
-    /// How often an instance is asked whether it is primary, in milliseconds. A flip costs half of
-    /// it on average, all of it at worst.
+    /// How often HAProxy checks whether an instance is primary. A role change is noticed after half
+    /// of this interval on average, and after all of it at worst.
     pub check_interval_ms: u64,
-    /// How an instance is asked.
     pub check_method: CheckMethod,
-    /// A Unix socket for the program that tells HAProxy of flips. A process that may write to it
-    /// may do anything with HAProxy.
+    /// A Unix socket for the program that notifies HAProxy of role changes. Any process that can
+    /// write to it has full control of HAProxy.
     pub socket: Option<String>,
-    /// Most sessions at once, over both ports.
+    /// Maximum number of concurrent sessions on both ports together.
     pub max_sessions: u32,
-    /// From HAProxy to the farthest agent and back.
+    /// The round-trip time from HAProxy to the farthest agent.
     pub round_trip: RoundTrip,
     /// The instances, in the order of the declaration.
     pub servers: Vec<BackendServer>,
 }
 
-/// How HAProxy asks an agent what its instance is. Both cut sessions when the answer changes.
+/// How HAProxy queries an agent for its instance's role. Both methods terminate sessions when the
+/// answer changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckMethod {
-    /// By a request of HTTP.
+    /// By an HTTP health check.
     Http,
-    /// By agent-check, whose answers carry a weight and a reason that its statistics show; a request
-    /// of HTTP beside it notices an agent that answers nothing, which agent-check does not.
+    /// By HAProxy's agent-check, whose answers carry a weight and a reason that appear in the
+    /// statistics. An additional HTTP check detects an unresponsive agent, which agent-check does
+    /// not.
     AgentCheck,
 }
 
 /// An instance, as a router reaches it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackendServer {
-    /// Its name.
     pub name: InstanceName,
     /// `host:port` for clients.
     pub address: String,
-    /// `host:port` where its agent answers HTTP; the host is an IP address where it is another.
+    /// The `host:port` at which the instance's agent answers HTTP checks. If the host differs from
+    /// that in `address`, it is an IP address.
     pub health: String,
 }
 
-/// The configuration's text. It sets neither HAProxy's user nor the place of its files: both are
-/// decided where HAProxy is started.
+/// Returns the text of the configuration. It sets neither HAProxy's user nor its file locations,
+/// which are chosen where HAProxy is started.
 pub fn render(plan: &HaproxyConfig) -> String {
     let mut text = String::new();
     let mut line = |words: String| {
@@ -150,8 +157,9 @@ pub fn render(plan: &HaproxyConfig) -> String {
     text
 }
 
-/// What is asked by HTTP. Beside agent-check only whether the agent answers at all: a server is up when
-/// both say so, and the slower one would delay each flip.
+/// Returns the URI for the HTTP check. With agent-check, HTTP tests only that the agent is alive,
+/// because a server is up only when both checks pass and the slower one would delay each role
+/// change.
 fn check_uri(plan: &HaproxyConfig, path: &str) -> String {
     match plan.check_method {
         CheckMethod::Http => check_path(path, plan.partition.as_ref()),
@@ -159,13 +167,13 @@ fn check_uri(plan: &HaproxyConfig, path: &str) -> String {
     }
 }
 
-/// The name of a service in names of sections, which may not have a slash.
+/// Returns the service's name for use in HAProxy section names, which must not contain a slash.
 pub fn section_name(service: &ServiceName) -> String {
     service.as_str().replace('/', ".")
 }
 
 fn default_server(plan: &HaproxyConfig, every: u64) -> String {
-    // An agent that does not answer at all is as urgent to neither.
+    // With agent-check, the HTTP check only detects an unresponsive agent, which is less urgent.
     let every = match plan.check_method {
         CheckMethod::Http => every,
         CheckMethod::AgentCheck => every.saturating_mul(HTTP_INTERVAL_FACTOR),

@@ -1,29 +1,30 @@
-//! Connection strings that name all instances. The driver asks each one for its role.
+//! Generates multi-host connection strings, with which the client's driver asks each instance for
+//! its role.
 //!
-//! A client that writes asks for a session that takes writes, which only the primary gives. So the
-//! string needs no change for as long as the instances are the declared ones.
+//! A writing client requests a read-write session, which only the primary offers. The string
+//! therefore stays valid across failovers, until the declared instances change.
 
 use super::haproxy::BackendServer;
 
-/// Seconds for one instance; libpq takes less than two for two.
+/// The connection timeout per instance. libpq treats any lower value as two seconds.
 const CONNECT_TIMEOUT_S: u32 = 2;
-/// Seconds for which JDBC and Npgsql remember the role of a host. With their default of ten, they pass over a
-/// new primary for that long.
+/// How long JDBC and Npgsql cache the role of a host. With their default of ten seconds, they would
+/// skip a new primary for that long.
 const HOST_RECHECK_S: u32 = 1;
 
-/// What a session is for.
+/// Whether a connection string is for writing or for reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionIntent {
-    /// The primary.
+    /// Connects to the primary.
     Write,
-    /// A standby, or the primary where there is none (libpq 14 and later).
+    /// Connects to a standby, or to the primary if there is no standby (libpq 14 and later).
     Read,
 }
 
-/// The language of a connection string.
+/// The syntax of a connection string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionSyntax {
-    /// `host=... port=...`: libpq, and drivers that read the same words.
+    /// `host=... port=...`, for libpq and drivers with the same keywords.
     Words,
     /// `postgresql://...`: libpq, pgx, asyncpg, node-postgres and others.
     Uri,
@@ -33,21 +34,19 @@ pub enum ConnectionSyntax {
     Npgsql,
 }
 
-/// What a string says beside the instances.
+/// The options of a connection string other than its hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionStringOptions<'a> {
-    /// Its language.
     pub dialect: ConnectionSyntax,
-    /// What the sessions are for.
     pub purpose: ConnectionIntent,
-    /// The database; empty: it must still be added.
+    /// The database name. If it is empty, the user must add one.
     pub database: &'a str,
-    /// Whether sessions go to the hosts in random order. libpq knows the setting from version 16 on, and an
-    /// older one refuses the string.
+    /// True if hosts are tried in random order. libpq supports this from version 16, and older
+    /// versions reject the string.
     pub balance: bool,
 }
 
-/// A name as the driver reads it back.
+/// Quotes or escapes `name` as the connection string's syntax requires.
 fn quoted(name: &str, dialect: ConnectionSyntax) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     let encoded =
@@ -60,7 +59,8 @@ fn quoted(name: &str, dialect: ConnectionSyntax) -> String {
     }
 }
 
-/// The string of libpq. Database, user and how to verify the server must still be added.
+/// Returns a libpq keyword/value connection string. The user must add the database, the user name
+/// and the TLS verification options.
 pub fn render(servers: &[BackendServer], purpose: ConnectionIntent) -> String {
     render_as(
         servers,
@@ -73,7 +73,8 @@ pub fn render(servers: &[BackendServer], purpose: ConnectionIntent) -> String {
     )
 }
 
-/// The string of a driver. The user and how to verify the server must still be added.
+/// Returns a connection string in the requested syntax. The user must add the user name and the TLS
+/// verification options.
 pub fn render_as(servers: &[BackendServer], plan: &ConnectionStringOptions<'_>) -> String {
     let addresses: Vec<&str> = servers.iter().map(|one| one.address.as_str()).collect();
     let (all, database) = (addresses.join(","), quoted(plan.database, plan.dialect));

@@ -1,14 +1,14 @@
-//! Where clients are sent: what routers need, derived from a service and its instances.
+//! Derives from a service and its instances where routers should send clients.
 //!
-//! Nothing here is a proof. A router that errs meets an instance that refuses: what keeps one
-//! primary is the role change (`state/role`), never a proxy's configuration.
+//! Safety does not depend on routing. The role change protocol (`state/role`) ensures that there is
+//! one primary, so a router with wrong routes only reaches an instance that refuses the client.
 //!
-//! - [`table`]: the one table that all answers to routers are made from.
-//! - [`fitness`]: which standbys take reads, with hysteresis, as the leader sees them.
-//! - [`near`]: the table as a client in some place sees it.
-//! - [`distance`]: how long routers wait for a check, by how far they are from the agents.
-//! - [`haproxy`], [`pgbouncer`], [`libpq`]: configurations of HAProxy and PgBouncer, connection strings
-//!   of clients.
+//! - [`table`]: the routing table from which all responses to routers are built.
+//! - [`fitness`]: which standbys serve reads, as the Raft leader decides with hysteresis.
+//! - [`near`]: the routing table for a client in a given locality.
+//! - [`distance`]: health check timeouts, based on the round trip from a router to the agents.
+//! - [`haproxy`], [`pgbouncer`], [`libpq`]: configurations for HAProxy and PgBouncer, and client
+//!   connection strings.
 
 pub mod distance;
 pub mod fitness;

@@ -1,36 +1,36 @@
-//! The read routes of a service as a client in some place sees them: the nearest first.
+//! Groups a service's read routes into priority tiers by their distance from a client, nearest
+//! first.
 //!
-//! Tiers have no gaps, because gRPC's clients refuse those (gRFC A27), and no tier is shared by near
-//! and far: a router that spills over moves to the next one as a whole.
+//! Priorities have no gaps, because gRPC clients reject gaps (gRFC A27). A tier never mixes
+//! distances, so a router that overflows moves on to the next tier as a whole.
 
 use super::table::{RouteEndpoint, Routes};
 use crate::id::Locality;
 
-/// Endpoints of one priority.
+/// The read endpoints that have the same distance from a client, and so the same priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadTier<'a> {
-    /// How near.
     pub distance: Distance,
-    /// By name of the instance.
+    /// The endpoints, sorted by instance name.
     pub endpoints: Vec<&'a RouteEndpoint>,
 }
 
 /// How far an instance is from a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Distance {
-    /// In its zone.
+    /// In the client's zone.
     Zone,
-    /// In its region.
+    /// In the client's region.
     Region,
-    /// Elsewhere, or the client's place is unknown.
+    /// In another region, or the client's locality is unknown.
     Remote,
-    /// The primary: it takes reads when no standby does.
+    /// The primary, which serves reads only when no standby does.
     Primary,
 }
 
 impl Distance {
-    /// From `client` to `there`. A client that names no zone is as near to all of its region, and one
-    /// that names no region is in the only one that there is.
+    /// Returns the distance from `client` to `there`. A client without a zone is equally near to
+    /// its whole region. A client without a region is matched by zone alone.
     pub fn between(client: &Locality, there: &Locality) -> Self {
         let same = |a: &str, b: &str| !a.is_empty() && a == b;
         if !client.region.is_empty() && client.region != there.region {
@@ -44,7 +44,7 @@ impl Distance {
     }
 }
 
-/// The read routes for a client at `client`, the nearest tier first; none is empty.
+/// Returns the non-empty tiers of read endpoints for a client at `client`, nearest first.
 pub fn read_tiers<'a>(routes: &'a Routes, client: &Locality) -> Vec<ReadTier<'a>> {
     let standbys = routes.reads.iter().map(|one| (Distance::between(client, &one.locality), one));
     let primary = routes.write.primary().map(|one| (Distance::Primary, one));

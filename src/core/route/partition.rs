@@ -1,20 +1,23 @@
-//! The routes of a partition, made from the routes of its two sites. Writes go to the primary of its owner,
-//! and reads to the standbys of each site that has a current copy.
+//! Builds the routes of a partition from the routes of the two halves (sites) of an active-active
+//! pair. Writes go to the primary of the site that owns the partition, and reads go to the standbys
+//! of each site that has a current copy.
 //!
-//! No safety rests on them: the gate refuses a write that arrives at the wrong site.
+//! Safety does not depend on these routes, because the partition's write gate refuses a write at
+//! the wrong site.
 
 use super::table::{NoWriteRouteReason, RouteEndpoint, Routes, WriteRoute};
 use crate::id::{InstanceName, PartitionName, ServiceName};
 use crate::site::PairSide;
 use crate::state::pair::row::PairRow;
 
-/// The path of a health check, for one partition if one is named.
+/// Returns the URL path of a health check, with the partition as a query parameter if one is given.
 pub fn check_path(path: &str, partition: Option<&PartitionName>) -> String {
     let joint = if path.contains('?') { '&' } else { '?' };
     partition.map_or_else(|| path.to_owned(), |name| format!("{path}{joint}partition={name}"))
 }
 
-/// Both sites may have an instance of the same name, so each gets its site in front: `shop-eu.pg1`.
+/// Prefixes the instance's name with its site, as in `shop-eu.pg1`, because both halves of a pair
+/// may use the same instance names.
 fn qualify_endpoint(site: &ServiceName, one: &RouteEndpoint) -> RouteEndpoint {
     let name = format!("{site}.{}", one.instance).replace('/', ".");
     let instance = InstanceName::parse(&name).unwrap_or_else(|_| one.instance.clone());
@@ -22,7 +25,8 @@ fn qualify_endpoint(site: &ServiceName, one: &RouteEndpoint) -> RouteEndpoint {
 }
 
 impl Routes {
-    /// The routes named `route`, from those of the pair's sites in their order.
+    /// Builds the routes of a partition under the name `route`. `sites` has the routes of the
+    /// pair's two halves in declaration order.
     pub fn for_partition(
         route: &ServiceName,
         pair: &PairRow,
@@ -44,7 +48,8 @@ impl Routes {
             (.., WriteRoute::To(primary)) => WriteRoute::To(own(primary)),
             (.., closed) => closed.clone(),
         };
-        // A router cuts its sessions to the former owner only if it goes on checking that one.
+        // Keep listing the former owner, because a router closes its sessions to an instance only
+        // if it keeps checking that instance.
         let leaves =
             owner.write.primary().filter(|_| grant.is_some() && pair.writer(partition).is_none());
         let readable = || {

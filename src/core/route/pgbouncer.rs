@@ -1,52 +1,52 @@
-//! A configuration of PgBouncer for one service, and the file of its databases, which is written
-//! anew at each flip.
+//! Generates a PgBouncer configuration for one service, and the databases file that is rewritten
+//! whenever the primary changes.
 //!
-//! PgBouncer can hold its clients while no instance takes writes (PAUSE), and let them go on
-//! elsewhere (RESUME). So a planned change is a delay to clients and no error. PgBouncer's own
-//! traps:
+//! PgBouncer can queue clients while no instance accepts writes (PAUSE) and then send them
+//! elsewhere (RESUME), so clients see a switchover as a delay instead of an error. The
+//! configuration works around these properties of PgBouncer:
 //!
-//! - It pauses when every server connection is free: with pools by session that is when the last
-//!   client has left. So pools are by transaction.
-//! - After one failed login it tries no server for 15 seconds, by default.
-//! - A server that is gone without a word is noticed when the kernel gives up, after minutes.
+//! - PAUSE waits until every server connection is free, which with session pooling means until the
+//!   last client has left. Transaction pooling is used instead.
+//! - By default, it tries no server for 15 seconds after one failed login.
+//! - It notices a server that silently disappeared only when the kernel times out, after minutes.
 
 use std::fmt::Write as _;
 
 use crate::id::{Epoch, ServiceName};
 
-/// Seconds for one server to accept a connection.
 const CONNECT_TIMEOUT_S: u32 = 2;
-/// Seconds until a server that refused is tried again.
+/// Seconds until PgBouncer retries a server that refused a login.
 const LOGIN_RETRY_S: &str = "0.2";
-/// After how many milliseconds without an acknowledgement a server is gone.
+/// How long sent data may stay unacknowledged before a server counts as gone (`tcp_user_timeout`).
 const USER_TIMEOUT_MS: u32 = 5_000;
 
-/// What is asked of PgBouncer.
+/// The inputs from which a PgBouncer configuration is generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PgBouncerOptions {
-    /// The service.
     pub service: ServiceName,
     /// `host:port` where clients connect.
     pub listen: String,
-    /// The file of its databases.
+    /// The path of the included file that lists the databases.
     pub databases: String,
-    /// The file of its users.
+    /// The path of PgBouncer's `auth_file`.
     pub users: String,
-    /// Directory of its Unix socket, if it is not where its package has it.
+    /// The directory of PgBouncer's Unix socket, or `None` for the package's default.
     pub socket: Option<String>,
-    /// Most sessions at once.
+    /// Maximum number of client connections.
     pub max_sessions: u32,
-    /// Prepared statements that it keeps for each connection to a server; 0: the line is left out, because
-    /// PgBouncer before 1.21 refuses it.
+    /// The value of `max_prepared_statements`. With 0 the setting is omitted, because PgBouncer
+    /// before 1.21 rejects it.
     pub prepared_statements: u32,
 }
 
-/// Enough for most programs: drivers keep some hundred statements for each connection.
+/// The default for `max_prepared_statements`. It suits most applications, whose drivers cache a few
+/// hundred statements per connection.
 pub const PREPARED_STATEMENTS: u32 = 200;
-/// The first version that keeps prepared statements for clients of a pool by transaction.
+/// The first PgBouncer version that supports prepared statements with transaction pooling.
 const PREPARED_STATEMENTS_VERSION: (u32, u32) = (1, 21);
 
-/// The prepared statements for a PgBouncer that says this of its version: `PgBouncer 1.24.1`.
+/// Returns the `max_prepared_statements` to use for a version string such as `PgBouncer 1.24.1`, or
+/// 0 if that version lacks the setting.
 pub fn prepared_statements(version: &str) -> u32 {
     let number = version.split_whitespace().nth(1).unwrap_or_default();
     let mut parts = number.split('.').map_while(|part| part.parse::<u32>().ok());
@@ -58,7 +58,7 @@ pub fn prepared_statements(version: &str) -> u32 {
     }
 }
 
-/// The configuration's text. It sets neither PgBouncer's user nor its log.
+/// Returns the text of the configuration. It sets neither PgBouncer's user nor its log file.
 pub fn render(plan: &PgBouncerOptions) -> String {
     let (host, port) = plan.listen.rsplit_once(':').unwrap_or((&plan.listen, "6432"));
     let prepared = match plan.prepared_statements {
@@ -107,9 +107,9 @@ pub fn render(plan: &PgBouncerOptions) -> String {
     )
 }
 
-/// Lines of the same file for sessions that read: each database once more, its name with this ending, at
-/// standbys. PgBouncer takes turns among them. It knows one port for all, so those with another port than
-/// the first are left out.
+/// Returns the lines of the databases file for read-only sessions: each database again, with
+/// `ending` appended to its name and pointing at the standbys in round-robin order. PgBouncer
+/// allows only one port per entry, so standbys whose port differs from the first one's are omitted.
 pub fn render_read_databases(
     names: &[String],
     ending: &str,
@@ -132,7 +132,7 @@ pub fn render_read_databases(
     text
 }
 
-/// The file of its databases: all of them at one instance.
+/// Returns the text of the databases file, which points all databases at the instance at `address`.
 pub fn render_databases(
     service: &ServiceName,
     epoch: Epoch,

@@ -1,11 +1,13 @@
-//! The routes of one service. They are derived from its rows, from what the leader said of its
-//! standbys, and from this node's belief; they are never stored.
+//! The routing table of one service. It is derived from the replicated state, the Raft leader's
+//! assessment of the standbys, and this coordinator's view of the primary's lease, and is never
+//! stored.
 //!
-//! The log decides where writes go. No instance takes writes from the entry that opens a fence
-//! until the entry that records a verified promotion. This node also names no primary whose lease
-//! it does not believe live (protocol.md C3, S8), unless the leader has confirmed its hold (K9).
+//! No instance gets writes from the log entry that starts fencing the old primary until the entry
+//! that records a verified promotion. A coordinator also advertises no primary whose lease it
+//! cannot show to be valid (bounded staleness, C3; route freshness, S8), unless the leader has
+//! confirmed failsafe mode (failsafe write route, K9).
 //!
-//! Where reads go is fail-static: what is not known any more stays as it was.
+//! Read routes are fail-static: without new information they stay as they were.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,40 +22,40 @@ use crate::state::role::announcement;
 use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::service::DeclaredService;
 
-/// What was last said of the instances of one service.
+/// The Raft leader's latest decision on whether each instance of a service serves reads.
 pub type FitnessByInstance = BTreeMap<InstanceName, ReadFitness>;
 
-/// What a node has heard of them.
+/// The read fitness of a service's instances, as this coordinator has received it from the Raft
+/// leader.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceivedFitness<'a> {
-    /// What was said.
+    /// The latest decision for each instance.
     pub rows: &'a FitnessByInstance,
-    /// This node has listened for long enough. If it has heard nothing of an instance by now,
-    /// nothing is known of that instance.
+    /// True if this coordinator has listened for so long that an instance missing from `rows` must
+    /// be unknown to the leader too.
     pub settled: bool,
 }
 
-/// The routes of one service.
+/// Where routers should send the writes and reads of one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routes {
-    /// Whose.
     pub service: ServiceName,
-    /// The partition that they are for; health checks name it.
+    /// The partition that these routes are for, if any. Health checks include its name.
     pub partition: Option<PartitionName>,
-    /// Of the role; routers are told, and acknowledge it.
+    /// The primary's epoch, which routers receive and acknowledge.
     pub epoch: Epoch,
-    /// The revision of the newest change of the rows: the newer of two tables has the higher one.
+    /// The position of the latest change to the underlying state. The newer of two tables has the
+    /// higher value.
     pub at: (Incarnation, Revision),
     /// Where writes go.
     pub write: WriteRoute,
-    /// The instance that took writes before, while a role change is under way, or was lately. No
-    /// client is sent there. A router that still knows it can see for itself that it is gone, and
-    /// cut its sessions.
+    /// The previous primary, during and shortly after a role change. No client is sent there. It is
+    /// listed so that a router keeps checking it, notices that it is down, and closes its sessions.
     pub former: Option<RouteEndpoint>,
     /// The standbys that take reads, in the order of the declaration.
     pub reads: Vec<RouteEndpoint>,
-    /// No standby is known to take reads, because this node has only begun to listen. Standbys that
-    /// another node named before are not taken back.
+    /// True if `reads` is empty only because this coordinator has just started to listen. Routers
+    /// should then keep the standbys that another coordinator gave them.
     pub reads_unknown: bool,
     /// All declared instances, for routers that ask each instance themselves.
     pub all: Vec<RouteEndpoint>,
@@ -62,68 +64,70 @@ pub struct Routes {
 /// Where writes go: one instance or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteRoute {
-    /// To the holder, after its promotion was verified, while its lease or its hold is believed.
+    /// Writes go to the primary. Its promotion is verified, and its lease is valid or its failsafe
+    /// mode is confirmed.
     To(RouteEndpoint),
-    /// To no instance.
+    /// No instance gets writes, for the given reason.
     Nobody(NoWriteRouteReason),
 }
 
-/// Why no instance takes writes.
+/// Why a service has no write route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoWriteRouteReason {
-    /// No instance was ever granted the role, or the service is active-active.
+    /// The service has never had a primary, or it is active-active.
     NoPrimary,
-    /// A role change is under way, and the old primary out of the routes.
+    /// A role change is in progress, and the old primary has been removed from the routes.
     Fenced {
-        /// Its kind, in one word.
+        /// The kind of role change, such as `takeover`.
         kind: &'static str,
     },
-    /// A switchover is about to begin: the primary serves its open sessions, and gets no new
-    /// client.
+    /// A switchover is about to begin. The primary serves its open sessions but gets no new
+    /// clients.
     Draining,
-    /// An instance was granted the role and has not promoted yet.
+    /// A new primary has been chosen, but has not finished its promotion.
     Promoting,
-    /// The primary's lease is over, no hold is confirmed, and no role change has begun.
+    /// The primary's lease has expired, failsafe mode is not confirmed, and no role change has
+    /// begun.
     Lapsed,
-    /// The primary is declared no more.
+    /// The primary is no longer in the service's declaration.
     Undeclared,
-    /// This node cannot prove that the primary's lease still runs. `holds`: what was said before need
-    /// not be taken back.
+    /// This coordinator cannot prove that the primary's lease is still valid.
     Unproven {
-        /// The primary continues without the coordinators, by its policy (protocol.md K) or during a pause.
-        /// Or this node has only begun to look.
+        /// True if routers may keep their previous write route: the primary continues without the
+        /// coordinators (in failsafe mode or during a pause), or this coordinator has only just
+        /// started.
         keeps_route: bool,
     },
 }
 
-/// Whether a node may name the holder of a session (C3).
+/// Whether a coordinator may advertise a lease holder, under the bounded staleness rule (C3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseBelief {
-    /// It may.
+    /// The lease is known to be valid, so the holder may be advertised.
     Live,
-    /// It may, even without a lease: the leader has confirmed that the primary holds (K9).
+    /// The primary may be advertised even without a lease, because the Raft leader has confirmed
+    /// its failsafe mode (failsafe write route rule, K9).
     Held,
-    /// It has only begun to look: a node that was just started knows nothing for as long as a
-    /// renewal takes. It names no holder, and takes nothing back that another node said.
+    /// The coordinator has just started and has not yet seen a renewal. It advertises no holder,
+    /// but does not withdraw what another coordinator advertised.
     NotYet,
-    /// It must not.
+    /// The lease may have expired, so the holder must not be advertised.
     Over,
 }
 
-/// An instance, as a router needs it.
+/// The information that a router needs about one instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteEndpoint {
-    /// Its name.
     pub instance: InstanceName,
     /// `host:port` for clients.
     pub address: String,
-    /// `host:port` where its agent answers health checks; empty: it has never said.
+    /// The `host:port` at which the instance's agent answers health checks. Empty if it was never
+    /// reported.
     pub check: String,
-    /// Where it is.
     pub locality: Locality,
-    /// Received and not replayed there, when last heard; 0 for a primary.
+    /// The standby's last reported replay lag. 0 for a primary.
     pub lag_bytes: u64,
-    /// Share of the reads of its tier: its declared weight, lowered for its lag.
+    /// The instance's share of the reads in its tier: its declared weight, reduced for lag.
     pub weight: u32,
 }
 
@@ -154,9 +158,10 @@ impl WriteRoute {
 }
 
 impl Routes {
-    /// The routes of `service`, whose rows changed last at revision `at`. `newest`: the newest
-    /// operation; `heard`: what the leader said last of its instances; `believes`: whether this node
-    /// may name the holder (C3, K9), given the session of its lease if it still has one.
+    /// Builds the routes of `service`, whose state last changed at `at`. `newest` is its latest
+    /// operation, and `heard` is the Raft leader's assessment of its standbys. `believes` gets the
+    /// session of the primary's lease, if there is one, and tells whether this coordinator may
+    /// advertise the primary.
     pub fn build(
         at: (Incarnation, Revision),
         service: &DeclaredService,
@@ -188,7 +193,8 @@ impl Routes {
         Self { service, partition: None, epoch, at, write, former, reads, reads_unknown, all }
     }
 
-    /// Whether a router that has applied `other` need not be told of this.
+    /// True if the two tables differ at most in their revision, so a router that has `other` needs
+    /// no update.
     pub fn has_same_routes(&self, other: &Self) -> bool {
         let at = self.at;
         *self == Self { at, ..other.clone() }
@@ -210,8 +216,8 @@ fn endpoint(spec: &InstanceSpec, fit: &FitnessByInstance, weights: &ReadWeights)
     }
 }
 
-/// The holder, once no client is sent there any more. After a grant: the holder before, until the
-/// role change is over.
+/// Returns the primary that is being replaced, from when clients are no longer sent to it until the
+/// role change ends.
 fn former_primary<'a>(
     role: &'a ServiceRole,
     newest: Option<&'a RoleOperation>,
@@ -224,7 +230,8 @@ fn former_primary<'a>(
     before.filter(|before| Some(*before) != holder)
 }
 
-/// S8, for nodes: the only place that names the instance that takes writes.
+/// Decides where writes go. This is the only place where a coordinator advertises a primary, so it
+/// enforces the route freshness rule (S8).
 fn write_route(
     service: &DeclaredService,
     role: Option<&ServiceRole>,
@@ -250,7 +257,8 @@ fn write_route(
     }
     let belief = believes(role.lease.as_ref().map(|lease| lease.session));
     if role.lease.is_none() && belief != LeaseBelief::Held {
-        // E5: a paused primary outlives its lease, so its route is not taken back.
+        // A paused primary keeps running after its lease expires (maintenance pause rule, E5), so
+        // its route is not withdrawn.
         let is_paused = role.paused.is_some();
         return WriteRoute::Nobody(if is_paused {
             NoWriteRouteReason::Unproven { keeps_route: true }

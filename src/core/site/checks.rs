@@ -1,32 +1,41 @@
-//! What the agent of a site's primary decides from what it finds in the two databases.
+//! Checks that the primary's agent makes in one half (site) of an active-active pair: whether
+//! logical replication from the other site may resume or is stalled, and whether a partition can be
+//! handed over quickly.
 
 use super::report::{AppliedPosition, SiteFact};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::role::Lsn;
 
-/// A hand-over does not begin while the other site is further behind: the gap would be as long.
+/// A partition handover does not begin while the other site lags by more than this, because writes
+/// would stop for as long.
 pub const MAX_HANDOVER_LAG_MS: u64 = 1_000;
-/// Between two beats.
+/// The interval at which a site's primary writes a heartbeat row.
 pub const HEARTBEAT_INTERVAL_MS: u64 = 200;
-/// A stream without a new beat for this long is stalled. One large transaction takes seconds to apply.
+/// Replication counts as stalled after this long without a new heartbeat. One large transaction can
+/// take seconds to apply.
 const STALLED_AFTER_MS: u64 = 10_000;
-/// The same while the other site has no primary: a question about it needs the newest beat.
+/// The shorter stall timeout while the other site has no primary, because an approval request for a
+/// takeover needs the newest heartbeat.
 const STALLED_WITHOUT_PEER_MS: u64 = 1_000;
 
-/// The server that a site is to listen to next.
+/// The WAL that is available on the server from which a site is about to replicate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublisherState {
-    /// Its timelines with their ends. Its own one ends where its WAL does.
+    /// The server's timelines with their end LSNs. The current timeline ends at the server's end of
+    /// WAL.
     pub history: Vec<(u32, Lsn)>,
-    /// From where on its trailing slot has all changes; `None`: it has no usable one.
+    /// The LSN from which the server's trailing replication slot retains all changes, or `None` if
+    /// it has no usable slot.
     pub keeps_from: Option<Lsn>,
 }
 
-/// Whether a stream may go on at this server (P7, P8). PostgreSQL would go on in both bad cases without an
-/// error, and skip commits.
+/// Checks that logical replication can resume from this server: the applied position must be in its
+/// history (replication resume position rule, P7), and its slot must retain the later changes
+/// (trailing replication slot rule, P8). In both failure cases PostgreSQL would continue without an
+/// error and skip commits.
 ///
 /// # Errors
-/// The [`Fact::Broken`] to report.
+/// Returns the [`SiteFact::Broken`] to report.
 pub fn check_resume(heard: AppliedPosition, offered: &PublisherState) -> Result<(), SiteFact> {
     let AppliedPosition { position, timeline } = heard;
     if !offered.history.iter().any(|(line, end)| *line == timeline && position <= *end) {
@@ -47,32 +56,36 @@ pub fn check_resume(heard: AppliedPosition, offered: &PublisherState) -> Result<
     Err(SiteFact::Broken { why, both: false })
 }
 
-/// From where on the other site lacks the commits of a server with this `history`. After an approved loss it
-/// may have heard a timeline beyond the end that the history gives it.
+/// Returns the LSN from which the other site lacks the commits of a server with this `history`.
+/// After an approved data loss, the other site may have applied a timeline beyond its end in that
+/// history.
 pub fn first_unreplicated_lsn(heard: AppliedPosition, history: &[(u32, Lsn)]) -> Lsn {
     let shared = history.iter().rfind(|(line, _)| *line <= heard.timeline);
     shared.map_or(heard.position, |(_, end)| heard.position.min(*end))
 }
 
-/// What an owner finds before it shuts a gate.
+/// What a partition's owner measures before it closes the partition's write gate for a handover.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HandoverReadiness {
     /// The age of the oldest transaction that writes the partition.
     pub oldest_writer_ms: u64,
-    /// A prepared transaction has written it.
+    /// True if a prepared transaction has written to the partition.
     pub has_prepared: bool,
-    /// The age of the newest own beat that the other site has confirmed; `None`: it has confirmed none.
+    /// The age of this site's newest heartbeat that the other site has confirmed, or `None` if it
+    /// has confirmed none.
     pub echo_ms: Option<u64>,
-    /// What is wrong with the guards; empty: nothing.
+    /// A problem with the partition's write guards, or empty if there is none.
     pub problem: String,
 }
 
-/// Whether a hand-over would be over at once. No safety rests on this: it spares writers a long gap.
+/// Checks that a handover would finish quickly. This only spares writers a long pause, and safety
+/// does not depend on it.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason why the handover should not begin.
 pub fn check_handover_ready(found: &HandoverReadiness, drain_ms: u64) -> Result<(), String> {
-    // The echo waits for the next beat of the other site, and is read at the next own one.
+    // Subtract the normal delay: a confirmation is sent with the other site's next heartbeat, and
+    // is read at this site's next one.
     let behind_ms = found.echo_ms.map(|ms| ms.saturating_sub(3 * HEARTBEAT_INTERVAL_MS));
     if !found.problem.is_empty() {
         Err(found.problem.clone())
@@ -95,12 +108,14 @@ pub fn check_handover_ready(found: &HandoverReadiness, drain_ms: u64) -> Result<
     }
 }
 
-/// Whether a stream without a new beat for `silent_ms` is stalled.
+/// True if replication counts as stalled after `silent_ms` without a new heartbeat. `is_alone`
+/// means that the other site has no primary.
 pub const fn is_stalled(silent_ms: u64, is_alone: bool) -> bool {
     silent_ms >= if is_alone { STALLED_WITHOUT_PEER_MS } else { STALLED_AFTER_MS }
 }
 
-/// `text` as a report may carry it: on one line, and short enough for the log.
+/// Replaces control characters in `text` and truncates it, so that a report can carry it into the
+/// Raft log.
 pub fn sanitize_report_text(text: &str) -> String {
     let plain = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     let mut bytes = 0;

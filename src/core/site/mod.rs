@@ -1,8 +1,9 @@
-//! The words between the log and the primary of a site, and what that primary's agent decides
-//! (protocol.md P).
+//! The messages between the coordinators and the primary of a site, which is one half of an
+//! active-active pair, and the decisions of that primary's agent (section P of protocol.md).
 //!
-//! - [`order`]: what a site is told. [`report`]: what it answers.
-//! - [`judge`]: whether a stream may go on, and whether a gate may shut.
+//! - [`order`]: the desired state that the coordinators send to a site.
+//! - [`report`]: the site's reports.
+//! - [`checks`]: whether replication may resume, and whether a partition's write gate may close.
 
 pub mod checks;
 pub mod order;
@@ -19,21 +20,21 @@ pub use report::{
     SiteInventory, SiteReplicationState, SiteReport,
 };
 
-/// One of the two sites of a pair, by its place in the declaration.
+/// One of the two halves (sites) of an active-active pair, by its position in the declaration.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum PairSide {
-    /// The site that has the data at the beginning.
+    /// The site that initially has the data.
     #[n(0)]
     First,
-    /// The other one.
+    /// The site that is initially loaded from the first.
     #[n(1)]
     Second,
 }
 
 impl PairSide {
-    /// Both, in the order of the declaration.
+    /// Both sites, in declaration order.
     pub const BOTH: [Self; 2] = [Self::First, Self::Second];
 
     /// The other site.

@@ -1,124 +1,136 @@
-//! What the primary of a site is told: a whole desired state, so a lost message loses nothing.
+//! The instruction that the coordinators send to the primary of a site, which is one half of an
+//! active-active pair. Each instruction is the complete desired state, so a lost message does no
+//! harm.
 //!
-//! The site's database records the epoch of each order before it acts, and refuses a lower one (S4).
+//! The site's database records the epoch of each instruction before it acts, and refuses lower
+//! epochs (stale command rule, S4).
 
 use serde::{Deserialize, Serialize};
 
 use super::report::{AppliedPosition, SiteReplicationState};
 use crate::id::{Epoch, PartitionName, ServiceName};
 
-/// The order for one site.
+/// The desired state of one half (site) of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteOrder {
-    /// The pair.
     pub pair: ServiceName,
-    /// Its database.
+    /// The name of the replicated database.
     pub database: String,
-    /// It rises whenever a gate changes or a task begins. It also names the barrier of a hand-over.
+    /// Increases whenever a write gate changes or a task begins. It also identifies the barrier
+    /// that ends the old owner's writes in a handover.
     pub epoch: Epoch,
-    /// Each declared partition. Gates that are not listed are shut.
+    /// The write gate of each declared partition. Partitions that are not listed reject writes.
     pub gates: Vec<WriteGate>,
-    /// What to do once the gates are set.
+    /// The task to run once the write gates are set.
     pub task: SiteTask,
-    /// What to apply of the other site.
+    /// What this site should replicate from the other site.
     #[serde(rename = "hearing")]
     pub subscription: SubscriptionState,
-    /// People have given this site up.
+    /// True if operators have declared this site lost.
     pub is_closed: bool,
-    /// The other site has no primary with a lease, so a stalled stream is reported sooner.
+    /// True if the other site has no primary with a lease. Stalled replication is then reported
+    /// sooner.
     pub is_alone: bool,
-    /// The site has a current copy of the partitions that it does not own.
+    /// True if this site has a current copy of the partitions that it does not own.
     pub is_current: bool,
-    /// What the log has of this primary's stream. The agent reports when it knows better.
+    /// The replication state that the Raft log has recorded for this primary. The agent reports any
+    /// difference.
     pub stream: Option<SiteReplicationState>,
-    /// The same for a problem; empty: none.
+    /// The problem that the Raft log has recorded for this site, or empty. The agent reports any
+    /// difference.
     pub problem: String,
 }
 
-/// One partition in an order.
+/// The desired write gate of one partition, which determines whether a site accepts writes to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteGate {
-    /// The partition.
     pub name: PartitionName,
-    /// What its rows have in the column.
+    /// The value that the partition's rows have in the partitioning column.
     pub value: u32,
-    /// Its owner, with the epoch of the assignment; `None`: the log waits for the sites' records.
+    /// The owning site and the epoch of its assignment. `None` while the coordinators wait for the
+    /// sites' own records.
     pub owner: Option<(ServiceName, Epoch)>,
-    /// The owner has the rows of the former owner only if it has this barrier. A failover with an approved
-    /// loss can take it away (P9).
+    /// The marker that the former owner committed after its last write. The new owner has all rows
+    /// only if it has this marker, which a failover with approved data loss can remove (handover
+    /// barrier rule, P9).
     pub barrier: Epoch,
-    /// This site may write it.
+    /// True if this site may write to the partition.
     pub is_open: bool,
 }
 
-/// Work that ends with a report.
+/// A task for a site's primary, which ends with a report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteTask {
-    /// None.
+    /// Nothing to do.
     Rest,
-    /// Report what the database has recorded (P4).
+    /// Report the partition assignments that the database has recorded (partition ownership
+    /// recovery rule, P4).
     #[serde(rename = "Survey")]
     Inventory,
-    /// Report that the gates are as ordered.
+    /// Report once the write gates match the instruction.
     Confirm,
     /// Report whether this partition could be handed over at once.
     Check { value: u32, drain_ms: u64 },
-    /// Wait for the writers of this partition, and commit the barrier. Its gate shuts after `routers_ms`.
+    /// Close this partition's write gate after `routers_ms`, wait for its writers, and commit the
+    /// handover barrier.
     Shut { value: u32, drain_ms: u64, routers_ms: u64 },
-    /// Wait for the barrier, and commit under the sync set.
+    /// Wait for the handover barrier to arrive, and then make a commit that the synchronous
+    /// standbys acknowledge.
     Hold,
-    /// End all writers: the site was given up.
+    /// Terminate all writers, because the site was declared lost.
     Close,
-    /// Apply nothing more of the other site, for good (P10).
+    /// Promise durably to apply no more changes from the other site (site takeover rule, P10).
     #[serde(rename = "Pledge")]
     PromiseDetach,
-    /// Write the own transactions after this position into a file: the other site never got them.
+    /// Export this site's transactions after this position to a file, because the other site never
+    /// received them.
     Export { after: AppliedPosition },
 }
 
-/// What a site applies of the other one.
+/// What one half of an active-active pair should replicate from the other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SubscriptionState {
-    /// Nothing.
+    /// Apply no changes.
     Nothing,
-    /// The stream of this server.
+    /// Apply the changes from this server.
     From(PeerPrimary),
-    /// A new copy, and then the stream.
+    /// Reload the data from the other site, and then apply its changes.
     Refill {
-        /// Names this refill.
+        /// Identifies this reload.
         id: Epoch,
         /// The server to copy from.
         source: PeerPrimary,
-        /// The partitions to load; `None`: all rows, because this site owns none.
+        /// The partitions to load. `None` means all rows, because this site owns no partition.
         values: Option<Vec<u32>>,
     },
 }
 
-/// The primary of the other site.
+/// The primary of the other half of an active-active pair, from which changes are replicated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerPrimary {
-    /// The epoch of its role.
+    /// The epoch under which that server is primary.
     pub epoch: Epoch,
     /// `host:port`.
     pub address: String,
 }
 
 impl SiteOrder {
-    /// Whether the site was given up, or is not filled yet. The gates on its disk may be open.
+    /// True if the site was declared lost or has not been loaded yet. The write gates stored on its
+    /// disk may still be open.
     pub fn has_no_copy(&self) -> bool {
         self.is_closed
             || matches!(self.subscription, SubscriptionState::Refill { values: None, .. })
     }
 
-    /// The bytes that a node sends.
+    /// Serializes the instruction for sending to an agent.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("an order has no type postcard refuses")
     }
 
-    /// Reads them back.
+    /// Parses the output of `encode`.
     ///
     /// # Errors
-    /// The decoder's.
+    /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::from_bytes(bytes)
     }

@@ -1,5 +1,6 @@
-//! What the primary of a site reports. Each fact is sent only after a commit under the sync set has
-//! returned, so a failover inside the site does not make it false.
+//! The reports from the primary of a site, which is one half of an active-active pair. A fact is
+//! reported only after the synchronous standbys have acknowledged a commit, so a failover within
+//! the site cannot make it false.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -7,46 +8,46 @@ use serde::{Deserialize, Serialize};
 use crate::id::Epoch;
 use crate::role::{HolderInstant, Lsn, MachineBoot};
 
-/// One report.
+/// A report from the primary of one half (site) of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SiteReport {
     /// The epoch under which the sender is its site's primary.
     #[n(0)]
     pub role: Epoch,
-    /// The epoch of the order that it answers.
+    /// The epoch of the instruction that this report answers.
     #[n(1)]
     pub order: Epoch,
-    /// What is so.
     #[n(2)]
     pub fact: SiteFact,
 }
 
-/// What a site can report.
+/// A result or state that a site's primary reports to the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SiteFact {
-    /// What its database has recorded.
+    /// The partition assignments and state that the site's database has recorded.
     #[n(0)]
     #[serde(rename = "Surveyed")]
     Inventoried(#[n(0)] SiteInventory),
-    /// Its gates are as ordered.
+    /// The site's write gates match the instruction.
     #[n(1)]
     Confirmed,
-    /// The hand-over can begin.
+    /// The partition handover can begin.
     #[n(2)]
     Ready,
-    /// The hand-over cannot go on, for this reason.
+    /// The partition handover cannot continue, for this reason.
     #[n(3)]
     Refused(#[n(0)] String),
-    /// The partition has no writer, and the barrier is committed.
+    /// The partition has no more writers, and the handover barrier is committed.
     #[n(4)]
     Shut,
-    /// The barrier has arrived.
+    /// The old owner's handover barrier has arrived at this site.
     #[n(5)]
     Holds,
-    /// No partition has a writer here.
+    /// No partition has a writer at this site.
     #[n(6)]
     Closed,
-    /// It applies nothing more of the other site, and has its commits up to here.
+    /// The site has durably promised to apply no more changes from the other site, and has applied
+    /// them up to this position.
     #[n(7)]
     #[serde(rename = "Pledged")]
     DetachPromised {
@@ -56,14 +57,14 @@ pub enum SiteFact {
         #[serde(rename = "beat")]
         heartbeat: Option<SiteHeartbeat>,
     },
-    /// The transactions that the other site lacks are in a file.
+    /// The transactions that the other site lacks have been exported to a file.
     #[n(8)]
     Exported(#[n(0)] LostTransactionExport),
-    /// How the other site's changes arrive.
+    /// The state of replication from the other site.
     #[n(9)]
     Stream(#[n(0)] SiteReplicationState),
-    /// The stream cannot go on without a refill. `both`: the other site has lost commits, so its copy is
-    /// wrong too.
+    /// Replication cannot continue without a reload. `both` is true if the other site has lost
+    /// commits, so that its copy is wrong too.
     #[n(10)]
     Broken {
         #[n(0)]
@@ -71,7 +72,7 @@ pub enum SiteFact {
         #[n(1)]
         both: bool,
     },
-    /// This refill is committed.
+    /// The reload with this id is committed.
     #[n(11)]
     Refilled {
         #[n(0)]
@@ -79,73 +80,74 @@ pub enum SiteFact {
         #[n(1)]
         row_count: u64,
     },
-    /// What people have to mend; empty: nothing any more.
+    /// A problem that operators must fix. An empty string means that it is resolved.
     #[n(12)]
     Problem(#[n(0)] String),
 }
 
-/// How far a site has applied the other one's WAL.
+/// The position up to which one half of an active-active pair has applied the other half's WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AppliedPosition {
-    /// The end of the last transaction.
+    /// The end of the last applied transaction.
     #[n(0)]
     pub position: Lsn,
-    /// The timeline of the server that it listened to last.
+    /// The timeline of the server from which changes were last received.
     #[n(1)]
     pub timeline: u32,
 }
 
-/// What the database of a site remembers of earlier orders.
+/// The state that a site's database has recorded from earlier instructions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SiteInventory {
     /// The newest assignment of each partition.
     #[n(0)]
     pub grants: Vec<RecordedAssignment>,
-    /// It has been filled, and has not been given up since.
+    /// True if the site has been loaded with data and has not been declared lost since.
     #[n(1)]
     pub is_whole: bool,
-    /// It has given the other site up, at this position.
+    /// The position at which this site promised to stop applying the other site's changes, if it
+    /// did.
     #[n(2)]
     #[serde(rename = "pledged")]
     pub detached_at: Option<AppliedPosition>,
 }
 
-/// One assignment that a site has recorded.
+/// A partition assignment as recorded in a site's database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RecordedAssignment {
-    /// The partition.
+    /// The partition's value in the partitioning column.
     #[n(0)]
     pub value: u32,
     /// The epoch of the assignment.
     #[n(1)]
     pub epoch: Epoch,
-    /// It went to this site.
+    /// True if the partition was assigned to this site.
     #[n(2)]
     pub is_own: bool,
 }
 
-/// An instant that a primary has written into its database. A site that has this row also has everything
-/// that the primary acknowledged before the instant.
+/// A timestamp that a primary has written into its database. A site that has replicated this row
+/// also has every commit that the primary acknowledged before that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SiteHeartbeat {
-    /// The boot of the primary's machine.
+    /// Identifies the boot of the primary's machine.
     #[n(0)]
     pub boot: MachineBoot,
-    /// On the clock of that machine.
+    /// The time on that machine's clock.
     #[n(1)]
     pub at: HolderInstant,
 }
 
-/// How the changes of the other site arrive.
+/// The state of logical replication from the other half of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SiteReplicationState {
-    /// From the primary of this epoch, whose history was checked.
+    /// Changes arrive from the primary of this epoch, whose timeline history was checked.
     #[n(0)]
     Flows {
         #[n(0)]
         source: Epoch,
     },
-    /// Not at all. `beat` is the newest that has arrived.
+    /// No changes arrive. Carries the newest heartbeat received, if any.
     #[n(1)]
     Stalled {
         #[n(0)]
@@ -156,30 +158,29 @@ pub enum SiteReplicationState {
     },
 }
 
-/// The transactions of a lost site that the other site never got.
+/// Describes the exported transactions of a lost site, which the other site never received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LostTransactionExport {
-    /// How many.
     #[n(0)]
     pub transaction_count: u64,
-    /// The rows that they changed.
+    /// Number of rows that the transactions changed.
     #[n(1)]
     pub row_count: u64,
-    /// The file, on the host of the reporting instance.
+    /// The path of the export file on the reporting instance's host.
     #[n(2)]
     pub file: String,
 }
 
 impl SiteReport {
-    /// The bytes that an agent sends.
+    /// Serializes the report for sending to a coordinator.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a report has no type postcard refuses")
     }
 
-    /// Reads them back.
+    /// Parses the output of `encode`.
     ///
     /// # Errors
-    /// The decoder's.
+    /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::from_bytes(bytes)
     }

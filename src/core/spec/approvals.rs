@@ -1,4 +1,6 @@
-//! Which people may allow a loss (protocol.md H1), and which changes of a policy would get around them (H5).
+//! The part of a policy that says who may approve data loss (distinct approvers rule, H1), and the
+//! detection of policy changes that would bypass those approvers (guarded declaration change rule,
+//! H5).
 
 use std::collections::BTreeSet;
 
@@ -13,23 +15,25 @@ use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES};
 use crate::reason;
 use crate::reason::{ReasonField as _, Value};
 
-/// A shorter time would ask again faster than a person can read the question.
+/// The minimum lifetime of an approval request. A shorter one would be replaced before a person
+/// could read it.
 const MIN_EXPIRY_MS: u64 = 10_000;
 
-/// The rules for answers. A person is the name in a certificate, whatever its role: `operator/ann` and
-/// `approver/ann` are one person.
+/// The rules for approving a service's requests. A person is identified by the name in their TLS
+/// certificate regardless of role, so `operator/ann` and `approver/ann` are the same person.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ApprovalPolicy {
-    /// How many different people must say yes.
+    /// Number of different approvers required.
     #[n(0)]
     pub needed: u32,
-    /// The people that may answer; empty: all with the right to.
+    /// The names of the allowed approvers. If empty, anyone with the permission may approve.
     #[n(1)]
     pub approvers: Vec<String>,
-    /// The yes of the person who began the operation does not count.
+    /// True if the operator who started an operation cannot approve it.
     #[n(2)]
     pub two_person: bool,
-    /// How long a question waits for its answers, and an approval for its use, in milliseconds; 0: no end.
+    /// How long a request waits for votes, and how long an approval stays usable, in milliseconds.
+    /// 0 means no limit.
     #[n(3)]
     pub expire_ms: u64,
     /// Only `approve --unproven-fence` waives the proof that the old primary has stopped; `None` means false.
@@ -51,12 +55,12 @@ impl Default for ApprovalPolicy {
 }
 
 impl ApprovalPolicy {
-    /// Whether this person may answer.
+    /// True if `person` may vote on requests.
     pub fn admits(&self, person: &str) -> bool {
         self.approvers.is_empty() || self.approvers.iter().any(|name| name == person)
     }
 
-    /// Whether it takes more than any one approver.
+    /// True if the policy is stricter than a single vote from any approver.
     pub fn is_guarded(&self) -> bool {
         self.two_person || self.needed > 1 || !self.approvers.is_empty()
     }
@@ -77,7 +81,7 @@ impl ApprovalPolicy {
 }
 
 impl Policy {
-    /// The value of a key that [`Self::weakened_by`] names.
+    /// Returns the value of a key that [`Self::weakened_by`] has returned, for display.
     pub fn value_of(&self, key: &str) -> Value {
         let LossBound { max_ms, max_bytes, on_violation } = self.loss_bound;
         match key {
@@ -96,7 +100,8 @@ impl Policy {
         }
     }
 
-    /// The fields in which `new` can lose more than this policy, or asks fewer people.
+    /// Returns the keys in which `new` allows more data loss than this policy, or requires less
+    /// approval.
     pub fn weakened_by(&self, new: &Self) -> Vec<&'static str> {
         let weaker = |key: &PolicyKey| match key.guard {
             PolicyKeyGuard::IfWeaker(place, is_weaker) if is_weaker(self, new) => {

@@ -1,4 +1,5 @@
-//! The word of each choice: what people write in TOML and on the command line, and read in answers.
+//! The string forms of the enums in a declaration, as used in TOML, on the command line and in API
+//! responses.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,31 +9,30 @@ use super::{
     ReplicationMode, SurvivalTarget, SyncScope, TooFewSync, TopologyKind,
 };
 
-/// A word that names no choice.
+/// Error for a string that is not one of an enum's allowed values.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{got:?} is not one of {}", allowed.join(", "))]
 pub struct InvalidChoice {
-    /// What was written.
+    /// The string that was given.
     pub got: String,
-    /// What could have been.
     pub allowed: &'static [&'static str],
 }
 
-/// A field that holds one of a few words.
+/// A declaration field whose value is one of a fixed set of strings.
 pub trait StringChoice: fmt::Display {
-    /// Every word, in the order of the choices.
+    /// Returns all allowed strings, in the order of the variants.
     fn allowed_values(&self) -> &'static [&'static str];
-    /// Takes the choice of a word. `None`: there is no such word.
+    /// Sets the field to the variant that `word` names. Returns `None` if there is no such variant.
     fn choose(&mut self, word: &str) -> Option<()>;
 }
 
 macro_rules! words {
     ($choice:ident { $($variant:ident = $word:literal),+ $(,)? }) => {
         impl $choice {
-            /// Every word, in the order of the choices.
+            /// All allowed strings, in the order of the variants.
             pub const WORDS: &'static [&'static str] = &[$($word),+];
 
-            /// The word of this choice.
+            /// Returns the string form of this variant.
             pub fn word(self) -> &'static str {
                 match self {
                     $(Self::$variant => $word),+

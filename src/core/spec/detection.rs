@@ -1,5 +1,5 @@
-//! How a service finds trouble: how long it waits before a failover, and the query that checks the
-//! application's database.
+//! A service's failure detection settings: how long each kind of fault may last before a failover,
+//! and the custom query that checks the application's database.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -11,55 +11,60 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::time::Micros;
 
-/// The longest wait of each kind.
+/// The upper limit for the stalled-disk and login timeouts.
 const MAX_TIMEOUT_MS: u64 = 3_600_000;
 /// PostgreSQL's limit for the name of a role or a database.
 const MAX_NAME_BYTES: usize = 63;
 
-/// How long the leader waits before it replaces a primary that has not ended. No safety rule rests on it.
+/// How long the Raft leader waits before it replaces a primary that is faulty but may still be
+/// running. No safety rule depends on these times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DetectionTimeouts {
-    /// A host that answers neither the nodes nor the other instances, in milliseconds.
+    /// How long the host may be unreachable for both the coordinators and the other instances.
     #[n(0)]
     pub silent_host_ms: u64,
-    /// A disk that finishes no write, in milliseconds.
+    /// How long the disk may complete no write.
     #[n(1)]
     pub stalled_disk_ms: u64,
-    /// A server that shows signs of life and completes no login, in milliseconds.
+    /// How long a server that shows activity may complete no login.
     #[n(2)]
     pub no_login_ms: u64,
 }
 
 impl Default for DetectionTimeouts {
-    /// A silent host has missed two reports. Snapshots, failing paths of a storage network and the flush of a
-    /// large cache hold a disk up for up to 3 s, and a role change costs more than those.
+    /// By default a host is silent after two missed reports. A disk may stall for 3 s, because
+    /// snapshots, storage path failures and cache flushes take that long and a failover would cost
+    /// more.
     fn default() -> Self {
         Self { silent_host_ms: 600, stalled_disk_ms: 3_000, no_login_ms: 10_000 }
     }
 }
 
 impl DetectionTimeouts {
-    /// After this time the disk is dead. A stall of exactly the declared time is still waited for.
+    /// Returns the stall time after which the disk counts as dead. A small margin tolerates a stall
+    /// of exactly the declared time.
     pub const fn disk_dead_after(&self) -> Micros {
         Micros::from_ms(self.stalled_disk_ms.saturating_add(50))
     }
 
-    /// After this time a server without any sign of life is frozen: as a silent host, and one probe more.
+    /// Returns the time after which a server without any activity counts as frozen: the silent host
+    /// timeout plus one more probe.
     pub const fn frozen_after_ms(&self) -> u64 {
         self.silent_host_ms.saturating_add(100)
     }
 }
 
-/// A query that each agent runs on its own instance, as a client.
+/// A custom health check query that each agent runs against its own instance, connecting like a
+/// client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HealthCheckQuery {
     /// The role that logs in. Its password is in each agent's passfile.
     #[n(0)]
     pub user: String,
-    /// The database.
     #[n(1)]
     pub database: String,
-    /// One statement. It fails by an error, or by `false` in its first column.
+    /// A single SQL statement. The check fails if it raises an error or returns `false` in its
+    /// first column.
     #[n(2)]
     pub query: String,
     /// The longest time for the login and the query, in milliseconds.
@@ -68,14 +73,14 @@ pub struct HealthCheckQuery {
 }
 
 impl HealthCheckQuery {
-    /// The timeout of a check that declares none.
     pub const DEFAULT_TIMEOUT_MS: u64 = 5_000;
 }
 
 impl ServiceSpec {
     pub(super) fn check_detection(&self, problems: &mut ValidationErrors) {
         let (detection, least) = (self.policy.detection, DetectionTimeouts::default());
-        // The fencer kills a primary whose host has stood still for its whole lease.
+        // Waiting longer than the lease is pointless, because the fencer kills a primary whose host
+        // was frozen for the whole lease.
         let lease_ms = self.policy.ttl_ms.max(least.silent_host_ms);
         let mut ranges = vec![
             ("detection.silent_host_ms", detection.silent_host_ms, least.silent_host_ms, lease_ms),
@@ -102,7 +107,8 @@ impl ServiceSpec {
                 problems.add(field, reason!(missing_or_too_long), fix);
             }
         }
-        // These roles can promote a server, and read each file.
+        // Regent's own roles can promote a server and read any file, so a declared query must not
+        // run as one of them.
         if check.user.starts_with("regent_") {
             let fix = reason!(fix_application_role);
             problems.add("policy.check.user", reason!(role_reserved), fix);

@@ -1,14 +1,15 @@
-//! The automatic failovers that wait for approval although they have their proofs (protocol.md H9).
+//! The policy setting that makes automatic failovers wait for approval even when they are proven
+//! safe (automatic failover approval rule, H9).
 
 use minicbor::{Decode, Encode};
 
 use super::{FailoverScope, Policy, ServiceSpec};
 use crate::id::{InstanceName, Locality};
 
-/// Each choice asks wherever the one before it does.
+/// Which automatic failovers require approval. Each variant includes the cases of the variants
+/// before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum FailoverApproval {
-    /// None.
     #[default]
     #[n(0)]
     Never,
@@ -18,20 +19,19 @@ pub enum FailoverApproval {
     /// A failover to another zone.
     #[n(2)]
     LeavesZone,
-    /// Each failover.
     #[n(3)]
     Always,
 }
 
 impl Policy {
-    /// The value of `ask_before_failover`.
+    /// Returns the value of `ask_before_failover`, or its default.
     pub fn failover_approval(&self) -> FailoverApproval {
         self.ask_before_failover.unwrap_or_default()
     }
 }
 
 impl FailoverScope {
-    /// Whether a failover between these places stays within this scope.
+    /// True if a failover between these localities stays within this scope.
     pub fn includes(self, from: &Locality, to: &Locality) -> bool {
         match self {
             Self::Any => true,
@@ -42,7 +42,8 @@ impl FailoverScope {
 }
 
 impl ServiceSpec {
-    /// Whether an automatic failover between these instances needs approval.
+    /// True if `ask_before_failover` requires approval for an automatic failover between these
+    /// instances.
     pub fn policy_requires_approval(&self, from: &InstanceName, to: &InstanceName) -> bool {
         match self.policy.failover_approval() {
             FailoverApproval::Never => false,
@@ -52,7 +53,8 @@ impl ServiceSpec {
         }
     }
 
-    /// Whether that holds, or the failover would leave `max_failover_scope`.
+    /// True if a failover between these instances needs approval, either because of
+    /// `ask_before_failover` or because it exceeds `max_failover_scope`.
     pub fn needs_approvers(&self, from: &InstanceName, to: &InstanceName) -> bool {
         self.policy_requires_approval(from, to)
             || !self.is_within(self.policy.max_failover_scope, from, to)

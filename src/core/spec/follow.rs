@@ -1,4 +1,5 @@
-//! The outside primary that a service follows until its takeover (protocol.md O).
+//! The declaration of an external primary (the source), which Regent does not manage and from which
+//! a service replicates until Regent takes over (section O of protocol.md).
 
 use minicbor::{Decode, Encode};
 
@@ -8,12 +9,14 @@ use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reason;
 
-/// PostgreSQL keeps so many bytes of a name.
+/// Maximum length of a PostgreSQL identifier.
 const NAME_BYTES: usize = 63;
-/// The rest of a slot's name is for the instance.
+/// Maximum length of the replication slot prefix, which leaves the rest of the name for the
+/// instance.
 const MAX_SLOT_PREFIX_BYTES: usize = 30;
 
-/// The table `policy.follow`.
+/// The `policy.follow` table, which describes the external primary (the source) that a service
+/// replicates from.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FollowPolicy {
     /// `host:port` of each server that may be the source's primary.
@@ -22,13 +25,14 @@ pub struct FollowPolicy {
     /// The role that streams from the source.
     #[n(1)]
     pub user: String,
-    /// A superuser of the source. An agent logs in to its own copy under this name.
+    /// A superuser of the source. Each agent logs in to its local standby under this name.
     #[n(2)]
     pub superuser: String,
-    /// The beginning of the names of the slots at the source; empty: no slots.
+    /// The prefix of the replication slots on the source. If empty, no slots are used.
     #[n(3)]
     pub slot_prefix: String,
-    /// The file on each host with the authorities of the source's certificates; empty: none is checked.
+    /// The path, on each host, of the CA file for the source's TLS certificates. If empty, they are
+    /// not verified.
     #[n(4)]
     pub ca: String,
 }
@@ -41,25 +45,28 @@ impl Default for FollowPolicy {
 }
 
 impl FollowPolicy {
-    /// The name under which steps and reports know a listed host, as they know an instance.
+    /// Returns the pseudo instance name that represents an external host in the agent's steps and
+    /// reports.
     pub fn host_instance_name(address: &str) -> InstanceName {
         let plain = |c: char| if c.is_ascii_alphanumeric() || ".-".contains(c) { c } else { '_' };
         let name = "source/".chars().chain(address.chars().map(plain)).take(MAX_NAME_BYTES);
         InstanceName::parse(&String::from_iter(name)).expect("it has only a name's characters")
     }
 
-    /// Each listed host, with its name.
+    /// Returns the address and pseudo instance name of each external host.
     pub fn named_hosts(&self) -> impl Iterator<Item = (String, InstanceName)> + '_ {
         self.hosts.iter().map(|address| (address.clone(), Self::host_instance_name(address)))
     }
 
-    /// The name of an instance's stream at the source. It is no name of one of the source's members, whose
-    /// manager would count the stream as that member's.
+    /// Returns the name under which an instance streams from the source. It must differ from the
+    /// names of the source's own members, or the source's HA manager would count the stream as that
+    /// member's.
     pub fn replication_name(instance: &InstanceName) -> String {
         "regent:".chars().chain(instance.as_str().chars()).take(NAME_BYTES).collect()
     }
 
-    /// The slot of an instance at the source.
+    /// Returns the name of an instance's replication slot on the source, or `None` if slots are not
+    /// used.
     pub fn slot_name(&self, instance: &InstanceName) -> Option<String> {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' };
         let name = format!("{}_{instance}", self.slot_prefix);
@@ -85,7 +92,7 @@ impl ServiceSpec {
             }
         }
         for (key, role) in [("user", &follow.user), ("superuser", &follow.superuser)] {
-            // In an access rule such a name would stand for other roles.
+            // In `pg_hba.conf`, a name with one of these prefixes would match other roles.
             let is_odd = role.starts_with(['/', '+', '@']) || role.contains(char::is_control);
             if is_odd || !(1..=NAME_BYTES).contains(&role.len()) {
                 let field = format!("policy.follow.{key}");

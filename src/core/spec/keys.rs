@@ -1,5 +1,5 @@
-//! A declaration as keys with values: what a file holds, what a change touches, and which changes need the
-//! approvers of a guarded service (protocol.md H5).
+//! Flattens a service declaration into keys and values, to compare two declarations and to find the
+//! changes that need approval in a guarded service (guarded declaration change rule, H5).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,11 @@ use super::policy_key::{KeyValue, KeyValues, PolicyKeyGuard};
 use super::secrets::{SettingContext, has_secret_reference};
 use super::{InstanceSpec, ServiceSettings, ServiceSpec};
 
-/// A parameter of PostgreSQL with one of these endings names a program, a library or a file.
+/// A PostgreSQL parameter with one of these suffixes specifies a program, a library or a file.
 const PRIVILEGED_SUFFIXES: [&str; 8] =
     ["_command", "_library", "_libraries", "_path", "_file", "_filename", "_dir", "_directory"];
-/// These decide who logs in, what a role may do, or whether a commit is durable.
+/// PostgreSQL parameters with these prefixes control who can log in, what a role may do, or whether
+/// a commit is durable.
 const PRIVILEGED_PREFIXES: [&str; 19] = [
     "allow_",
     "archive_mode",
@@ -32,10 +33,12 @@ const PRIVILEGED_PREFIXES: [&str; 19] = [
     "wal_sync_method",
     "zero_damaged_pages",
 ];
-/// A parameter of any other extension may run code, as `plperl.on_init` does.
+/// Extensions whose parameters are safe to set. A parameter of any other extension might run code,
+/// as `plperl.on_init` does.
 const HARMLESS_EXTENSIONS: [&str; 3] = ["auto_explain", "pg_prewarm", "pg_stat_statements"];
 
-/// Whether this parameter can give the rights of a superuser or of PostgreSQL's user, or lose data.
+/// True if this parameter can give the privileges of a superuser or of PostgreSQL's OS user, or can
+/// cause data loss.
 pub fn is_privileged(name: &str) -> bool {
     match name.split_once('.') {
         Some((extension, _)) => !HARMLESS_EXTENSIONS.contains(&extension),
@@ -48,7 +51,8 @@ pub fn is_privileged(name: &str) -> bool {
 }
 
 impl InstanceSpec {
-    /// The keys of one of `[[instances]]`, except its name and its settings.
+    /// Returns the keys and values of this `[[instances]]` entry, except its name and server
+    /// settings.
     pub fn keys(&self) -> KeyValues {
         vec![
             ("address", KeyValue::text(&self.address)),
@@ -60,20 +64,22 @@ impl InstanceSpec {
     }
 }
 
-/// Which changes of a key need approvers, beside those that [`super::Policy::weakened_by`] names.
+/// Which changes of a key need approval, in addition to those that [`super::Policy::weakened_by`]
+/// returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChangeGuard {
     Never,
-    /// A new value, another value, and the removal.
+    /// Adding, changing or removing the value needs approval.
     Always,
-    /// Another value and the removal. A new instance needs a certificate, which no operator can issue.
+    /// Changing or removing the value needs approval. Adding it does not, because a new instance
+    /// needs a TLS certificate, which no operator can issue.
     OnceSet,
 }
 
 #[derive(Debug)]
 struct DeclaredKey {
     value: KeyValue,
-    /// Without secrets.
+    /// The value with its secrets hidden.
     shown: KeyValue,
     guard: ChangeGuard,
     is_setting: bool,
@@ -88,25 +94,23 @@ pub struct KeyChange {
     pub from: Option<KeyValue>,
     /// The new value without secrets. `None`: the key is removed.
     pub to: Option<KeyValue>,
-    /// The new value has a part that `to` hides.
+    /// True if `to` hides a secret in the new value.
     pub hides: bool,
-    /// A guarded service needs its approvers for this change.
+    /// True if this change needs approval in a service whose policy restricts its approvers.
     pub is_guarded: bool,
-    /// The key belongs to [`Settings`].
+    /// The key belongs to [`ServiceSettings`].
     pub is_setting: bool,
 }
 
-/// A service with its settings.
+/// A service's complete declaration: its spec and its server settings.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceDeclaration<'a> {
-    /// The service.
     pub spec: &'a ServiceSpec,
-    /// The settings of its servers.
     pub settings: &'a ServiceSettings,
 }
 
 impl ServiceDeclaration<'_> {
-    /// The keys in which `new` differs, in the order of their names.
+    /// Returns the keys in which `new` differs, sorted by name.
     pub fn changes_to(self, new: ServiceDeclaration<'_>) -> Vec<KeyChange> {
         let (was, now) = (self.entries(), new.entries());
         let keys: BTreeSet<_> = was.keys().chain(now.keys()).collect();
@@ -183,7 +187,7 @@ impl ServiceDeclaration<'_> {
             }
         }
         if let Some(rules) = &settings.access {
-            // Without the key, the rules of each agent's file are in force.
+            // Without this key, the access rules in each agent's configuration file apply.
             add(
                 "postgresql.access".to_owned(),
                 KeyValue::text(format!("{} rules", rules.len())),
@@ -195,14 +199,15 @@ impl ServiceDeclaration<'_> {
         all
     }
 
-    /// The parameters and the access rules.
+    /// Returns the entries for the PostgreSQL parameters, user name maps and access rules.
     fn setting_entries(self) -> Vec<(String, DeclaredKey)> {
         let entry = |place: SettingContext<'_>, text: &str| {
             let is_plain = matches!(place, SettingContext::Parameter(name) if !is_privileged(name));
             DeclaredKey {
                 value: KeyValue::text(text),
                 shown: KeyValue::Text(place.hide(text)),
-                // A client can read most parameters, and so the secret that one of them names.
+                // Clients can read most parameters, so a parameter that refers to a secret could
+                // leak it.
                 guard: if is_plain && !has_secret_reference(text) {
                     ChangeGuard::Never
                 } else {

@@ -1,4 +1,5 @@
-//! The feature level that a policy needs.
+//! Determines the cluster feature level that a policy needs, both to be stored in the Raft log and
+//! to be fully enforced.
 
 use super::policy_key::{KeyKind, PolicyKey};
 use super::policy_keys::POLICY_KEYS;
@@ -6,7 +7,7 @@ use super::{CoordinatorLoss, Policy, ReplicationMode};
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL};
 
 impl Policy {
-    /// The feature level at which a cluster does all that this policy says.
+    /// Returns the feature level at which a cluster enforces everything in this policy.
     pub fn level_to_enforce(&self) -> u32 {
         if self.uses_witness_failsafe() || self.placement.hard_rpo_ms().is_some() {
             DISASTER_RECOVERY_LEVEL
@@ -17,14 +18,15 @@ impl Policy {
         }
     }
 
-    /// Whether the primary goes on without the nodes in lease mode (K7).
+    /// True if the policy uses failsafe mode in lease mode, where standbys (witnesses) must confirm
+    /// the primary while the coordinators are unreachable (witness confirmation rule, K7).
     pub fn uses_witness_failsafe(&self) -> bool {
         (self.mode, self.on_coordinator_loss) == (ReplicationMode::Lease, CoordinatorLoss::Hold)
     }
 
-    /// The setting for which the primary's fencer keeps its deadline during a pause (E5), if there is one.
-    /// Both are promises about a primary that nobody can reach, and only the deadline keeps them without the
-    /// agent.
+    /// Returns the setting, if any, that requires the primary's fencer to keep its deadline during
+    /// a maintenance pause (E5). Both such settings are promises about an unreachable primary, and
+    /// without the agent only the deadline enforces them.
     pub fn deadline_in_pause(&self) -> Option<&'static str> {
         match self.mode {
             ReplicationMode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),
@@ -33,12 +35,14 @@ impl Policy {
         }
     }
 
-    /// The feature level that every member must have before this policy may be in the log.
+    /// Returns the feature level that the cluster must have before this policy may enter the Raft
+    /// log.
     pub fn level(&self) -> u32 {
         self.newest_key().map_or(FIRST_FEATURE_LEVEL, |key| key.level)
     }
 
-    /// A key that needs [`Self::level`]. `None`: the first feature level is enough.
+    /// Returns a key in use that requires [`Self::level`], or `None` if the first feature level is
+    /// enough.
     pub fn newest_key(&self) -> Option<&'static PolicyKey> {
         let (mut clone, mut usual) = (self.clone(), Self::default_for(self.mode));
         let is_used = |key: &&PolicyKey| match key.kind {

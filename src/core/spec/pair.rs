@@ -1,4 +1,5 @@
-//! The declaration of a pair: one database that two sites write, each in its own partitions.
+//! The declaration of an active-active pair: one database replicated between two services (the
+//! sites), each of which writes its own partitions.
 
 use std::collections::BTreeSet;
 
@@ -13,56 +14,58 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::site::PairSide;
 
-/// PostgreSQL cuts longer names.
+/// PostgreSQL truncates longer identifiers.
 const MAX_SQL_NAME_BYTES: usize = 63;
-/// No partition stays without a writer for longer because of these waits.
+/// The upper limit for `drain_ms` and `routers_ms`, which bounds how long these waits can leave a
+/// partition without a writer.
 const MAX_WAIT_MS: u64 = 10_000;
 
-/// A pair as declared.
+/// The declaration of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct PairSpec {
-    /// Its name. No service has it.
+    /// The pair's name, which no service may have.
     #[n(0)]
     pub name: ServiceName,
-    /// Free text for people.
+    /// Free text for operators.
     #[n(1)]
     pub description: String,
-    /// Two active-passive services. The first one has the data at the beginning.
+    /// The two active-passive services that form the pair. The first one initially has the data.
     #[n(2)]
     pub sites: [ServiceName; 2],
-    /// The database in both sites.
+    /// The name of the replicated database in both sites.
     #[n(3)]
     pub database: String,
-    /// The integer column that names the partition of a row.
+    /// The integer column that determines the partition of a row.
     #[n(4)]
     pub column: String,
-    /// Tables without that column. Their rows belong to the partition with the value [`Self::SHARED`].
+    /// Tables without the partitioning column. Their rows belong to the partition with the value
+    /// [`Self::SHARED`].
     #[n(5)]
     pub shared: Vec<String>,
     /// Tables that are not replicated.
     #[n(6)]
     pub local: Vec<String>,
-    /// Its partitions.
     #[n(7)]
     pub partitions: Vec<PartitionSpec>,
-    /// How long a hand-over waits for open transactions before it ends them.
+    /// How long a partition handover waits for open transactions before it terminates them.
     #[n(8)]
     pub drain_ms: u64,
-    /// How long a hand-over keeps the gate open after the route has closed.
+    /// How long a handover still accepts writes to the partition after its route has closed, to
+    /// give routers time.
     #[n(9)]
     pub routers_ms: u64,
 }
 
-/// One partition as declared.
+/// The declaration of one partition of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct PartitionSpec {
-    /// Its name. `PAIR/NAME` names its routes.
+    /// The partition's name. Its routes are named `PAIR/NAME`.
     #[n(0)]
     pub name: PartitionName,
-    /// What its rows have in the column.
+    /// The value that the partition's rows have in the partitioning column.
     #[n(1)]
     pub value: u32,
-    /// The site that usually owns it.
+    /// The site that normally owns the partition.
     #[n(2)]
     pub home: ServiceName,
 }
@@ -70,10 +73,9 @@ pub struct PartitionSpec {
 impl PairSpec {
     /// The value of the partition that the shared tables belong to.
     pub const SHARED: u32 = 0;
-    /// The default of `drain_ms`.
     pub const DEFAULT_DRAIN_MS: u64 = 1_000;
 
-    /// Which of the two sites a service is.
+    /// Returns which half of the pair the service `site` is, or `None` if it is neither.
     pub fn side_of(&self, site: &ServiceName) -> Option<PairSide> {
         PairSide::BOTH.into_iter().find(|side| self.sites[*side] == *site)
     }
@@ -88,7 +90,7 @@ impl PairSpec {
         self.partitions.iter().filter_map(|one| format!("{}/{}", self.name, one.name).parse().ok())
     }
 
-    /// Everything that forbids this declaration, whatever its sites are.
+    /// Returns all errors in this declaration that do not depend on the two services.
     pub fn validate(&self) -> Vec<SpecError> {
         let mut problems = ValidationErrors::default();
         problems.check_text("description", &self.description, MAX_TEXT_BYTES);
@@ -171,7 +173,7 @@ impl PairSpec {
 }
 
 impl ServiceSpec {
-    /// Why this service cannot be a site, and what to change.
+    /// Returns the problem and its fix if this service cannot be one half of an active-active pair.
     pub fn pair_membership_problem(&self) -> Option<(Reason, Reason)> {
         if self.topology != TopologyKind::ActivePassive || self.engine != EngineKind::Postgres {
             Some((reason!(site_not_postgres), reason!(fix_declare_postgres)))

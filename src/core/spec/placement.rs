@@ -1,4 +1,5 @@
-//! Where the copies of a service may be, and whose acknowledgement a commit waits for.
+//! A service's placement across regions: where its instances and its primary may be, which standbys
+//! acknowledge commits, and the RPO.
 
 use std::collections::BTreeSet;
 
@@ -13,31 +14,34 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, REGIONS_LEVEL};
 
-/// A hard RPO exceeds the ttl by this much: commits return only while a whole lease fits into it (H7).
+/// A hard RPO must exceed the lease TTL by this much, because commits succeed only while a whole
+/// lease fits within the RPO (recovery point deadline rule, H7).
 const RPO_BEYOND_TTL_MS: u64 = 2_000;
-/// The block begins about 2 s before the RPO is used up. A shorter RPO would block on each hiccup.
+/// The minimum hard RPO. Writes are blocked about 2 s before the RPO is reached, so a shorter RPO
+/// would block on every hiccup.
 const MIN_HARD_RPO_MS: u64 = 5_000;
 
-/// A service over regions. The default is that of releases without these keys: one region, or no difference
-/// between regions.
+/// The multi-region settings of a service. The defaults treat all regions alike, as releases
+/// without these keys did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Placement {
-    /// Whose acknowledgement counts.
+    /// Which standbys may acknowledge commits.
     #[n(0)]
     pub sync_scope: SyncScope,
-    /// How long a primary may go on without a renewal, in milliseconds; 0: no limit.
+    /// How long a primary may continue in failsafe mode after its last lease renewal, in
+    /// milliseconds. 0 means no limit.
     #[n(1)]
     pub hold_limit_ms: u64,
-    /// The oldest state that another region may have, in milliseconds; 0: any.
+    /// How far another region may lag behind the primary, in milliseconds. 0 means no limit.
     #[n(2)]
     pub rpo_ms: u64,
-    /// What is done when it is older.
+    /// What happens when a region lags by more than `rpo_ms`.
     #[n(3)]
     pub on_rpo: OnRpo,
-    /// The primary is in one of these, the first ones rather; empty: anywhere.
+    /// The regions where the primary may run, in order of preference. Empty means anywhere.
     #[n(4)]
     pub primary_regions: Vec<String>,
-    /// No copy is anywhere else; empty: anywhere.
+    /// The regions where instances may be. Empty means anywhere.
     #[n(5)]
     pub data_regions: Vec<String>,
     /// How important the service is; 0 is the most important.
@@ -45,7 +49,7 @@ pub struct Placement {
     pub tier: u32,
 }
 
-/// Whose acknowledgement a commit waits for.
+/// Which standbys may acknowledge a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SyncScope {
     /// Any standbys, wherever they are.
@@ -55,19 +59,19 @@ pub enum SyncScope {
     /// Standbys in the region of the primary.
     #[n(1)]
     Region,
-    /// As many as leave one in another region among them.
+    /// Enough standbys that at least one of them is in another region.
     #[n(2)]
     Regions,
 }
 
-/// What is done when another region is further behind than `rpo_ms`.
+/// What happens when another region lags by more than `rpo_ms`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OnRpo {
-    /// It is reported.
+    /// The lag is only reported.
     #[default]
     #[n(0)]
     Alarm,
-    /// Commits wait (protocol.md H7).
+    /// Commits wait, which makes the RPO a hard limit (recovery point deadline rule, H7).
     #[n(1)]
     Block,
 }
@@ -87,15 +91,15 @@ impl Default for Placement {
 }
 
 impl Placement {
-    /// The tier of a service that names none.
     pub const DEFAULT_TIER: u32 = 1;
 
-    /// The RPO that the primary keeps by a block.
+    /// Returns the RPO if the primary enforces it by blocking commits, and `None` otherwise.
     pub fn hard_rpo_ms(&self) -> Option<u64> {
         (self.on_rpo == OnRpo::Block).then_some(self.rpo_ms)
     }
 
-    /// The place of a region among those that may hold the primary; `None`: it may not.
+    /// Returns a region's position in the order of preference for the primary, or `None` if the
+    /// primary may not run there.
     pub fn region_rank(&self, region: &str) -> Option<usize> {
         if self.primary_regions.is_empty() {
             return Some(0);
@@ -103,7 +107,7 @@ impl Placement {
         self.primary_regions.iter().position(|name| name == region)
     }
 
-    /// The regions that `other` allows and this one does not, with the name of the list.
+    /// Returns the name of the first region list that `other` extends, with the added regions.
     pub fn widened_by<'o>(&self, other: &'o Self) -> Option<(&'static str, Vec<&'o str>)> {
         let lists = [
             ("primary_regions", &self.primary_regions, &other.primary_regions),
@@ -123,12 +127,12 @@ impl ServiceSpec {
         self.instances.iter().find(|one| one.name == *name)
     }
 
-    /// Whether an instance may be primary, by its priority and its region.
+    /// True if the instance's priority and region allow it to be primary.
     pub fn can_be_primary(&self, one: &InstanceSpec) -> bool {
         one.is_promotable() && self.policy.placement.region_rank(&one.locality.region).is_some()
     }
 
-    /// The other instances that may be primary.
+    /// Returns the instances other than `holder` that may become primary.
     pub fn successors<'s>(
         &'s self,
         holder: &'s InstanceName,
@@ -137,7 +141,8 @@ impl ServiceSpec {
         may_lead.map(|one| &one.name).filter(move |name| *name != holder)
     }
 
-    /// Those of them in other regions. A hard RPO is about these.
+    /// Returns the instances in other regions that may become primary. A hard RPO applies to these
+    /// instances.
     pub fn remote_successors<'s>(
         &'s self,
         holder: &'s InstanceName,
@@ -145,7 +150,7 @@ impl ServiceSpec {
         self.successors(holder).filter(move |name| !self.is_same_region(holder, name))
     }
 
-    /// The other instances for which commits of `holder` may wait.
+    /// Returns the instances that may be synchronous standbys while `holder` is primary.
     pub fn sync_candidates<'s>(
         &'s self,
         holder: &InstanceName,
@@ -159,7 +164,8 @@ impl ServiceSpec {
         })
     }
 
-    /// Whether time may come to prove the end of this primary. Otherwise only its standbys fence it.
+    /// True if lease expiry may serve as proof that this primary has stopped. Otherwise only its
+    /// standbys can fence it.
     pub fn expiry_may_prove_fencing(&self, holder: &InstanceName) -> bool {
         let policy = &self.policy;
         policy.mode == ReplicationMode::Lease
@@ -169,10 +175,11 @@ impl ServiceSpec {
             || policy.placement.hard_rpo_ms().is_some()
     }
 
-    /// How many acknowledgements commits of `holder` wait for, and the fewest ever accepted, if `members`
-    /// can give them. Both are 0 for a holder that is alone in its region.
+    /// Returns how many acknowledgements the commits of the primary `holder` wait for when its
+    /// synchronous standbys are `members`, and the minimum ever accepted. Both are 0 if only the
+    /// primary's region may acknowledge and the primary is alone there.
     ///
-    /// `policy` is the one that binds, which can be stricter than the declared one for a while.
+    /// `policy` is the policy in effect, which can temporarily be stricter than the declared one.
     pub fn required_acks(
         &self,
         policy: &Policy,
@@ -195,7 +202,8 @@ impl ServiceSpec {
         (usual.min(count(members.len())).max(least), least)
     }
 
-    /// Whether `members` can give what commits of `holder` wait for.
+    /// True if the standbys in `members` can provide the acknowledgements that commits of the
+    /// primary `holder` require.
     pub fn has_enough_sync_standbys(
         &self,
         policy: &Policy,
@@ -209,7 +217,6 @@ impl ServiceSpec {
         members.len() >= least as usize && reaches
     }
 
-    /// Whether two instances are in the same region.
     pub fn is_same_region(&self, one: &InstanceName, other: &InstanceName) -> bool {
         let region = |name| self.instance(name).map(|it| &it.locality.region);
         region(one) == region(other)
@@ -220,14 +227,14 @@ impl ServiceSpec {
 pub const LAST_TIER: u32 = 9;
 
 impl ServiceSpec {
-    /// The region where a survival goal binds: the first that may hold the primary.
+    /// Returns the most preferred region for the primary, which is where the survival goal applies.
     pub(super) fn home_region(&self) -> Option<&String> {
         let leads = self.instances.iter().filter(|one| self.can_be_primary(one));
         let rank = |one: &&InstanceSpec| self.policy.placement.region_rank(&one.locality.region);
         leads.min_by_key(rank).map(|one| &one.locality.region)
     }
 
-    /// The most standbys that commits of any primary can wait for.
+    /// Returns the largest number of possible synchronous standbys over all possible primaries.
     pub(super) fn max_sync_candidates(&self) -> usize {
         let leads = self.instances.iter().filter(|one| self.can_be_primary(one));
         leads
@@ -265,7 +272,8 @@ impl ServiceSpec {
         }
         let ttl_ms = self.policy.ttl_ms;
         if hold_limit_ms > 0 && level < REGIONS_LEVEL {
-            // Members of the release before refuse it in these words, and replies are part of the state.
+            // Coordinators of the previous release refuse this with the same reason. It must match,
+            // because replies are part of the replicated state.
             let problem = reason!(hold_limit_unknown);
             problems.add("policy.hold_limit_ms", problem, reason!(fix_omit_or_zero));
         } else if hold_limit_ms > 0 && self.policy.mode == ReplicationMode::Lease {

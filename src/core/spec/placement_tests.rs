@@ -1,4 +1,5 @@
-//! Each refusal and each warning of a placement, by its field, its reason and its fix.
+//! Tests each error and warning about a service's placement, including the reported field, reason
+//! and suggested fix.
 
 use super::super::*;
 use crate::state::version::PLACEMENT_LEVEL;

@@ -1,20 +1,17 @@
-//! One key of a service's policy: its kind, its field, its guard and its texts.
+//! The descriptor of one key in a service's policy: its type, its field in `Policy`, which changes
+//! need approval, and its documentation.
 
 use std::fmt;
 
 use super::choices::StringChoice;
 use super::{Policy, ReplicationMode};
 
-/// The value of a key.
+/// The value of a key in a service declaration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyValue {
-    /// A number.
     Number(u64),
-    /// True or false.
     Flag(bool),
-    /// A text.
     Text(String),
-    /// A list of texts.
     List(Vec<String>),
 }
 
@@ -39,79 +36,82 @@ impl fmt::Display for KeyValue {
     }
 }
 
-/// Keys as a file writes them, with dots for tables.
+/// Keys with their values. A key inside a TOML table is written with a dot, as in
+/// `loss_bound.max_ms`.
 pub type KeyValues = Vec<(&'static str, KeyValue)>;
 
-/// The type of a key, with the function that finds its field. That function fills an absent `Option` with its
-/// default, so code that only reads calls it on a clone.
+/// The type of a policy key, with an accessor for its field. The accessor fills an absent `Option`
+/// with its default, so read-only code calls it on a clone.
 #[derive(Clone, Copy, Debug)]
 pub enum KeyKind {
-    /// A number of 64 bits.
     Number(fn(&mut Policy) -> &mut u64),
-    /// A number of 32 bits.
     Small(fn(&mut Policy) -> &mut u32),
-    /// True or false.
     Flag(fn(&mut Policy) -> &mut bool),
-    /// Any text.
     Text(fn(&mut Policy) -> &mut String),
-    /// One of a few words.
+    /// One of a fixed set of strings.
     Word(fn(&mut Policy) -> &mut dyn StringChoice),
-    /// A list of texts, with the description of one item for error messages.
+    /// A list of strings, with a description of one item for error messages.
     List(fn(&mut Policy) -> &mut Vec<String>, &'static str),
     /// The table `read_weights`, whose keys are names of instances.
     Weights,
-    /// A table that each policy has. Its keys follow it.
+    /// A table that every policy has. Its keys follow it in `POLICY_KEYS`.
     Table,
-    /// A table that a policy may lack. The first function looks for it, and the second one adds it.
+    /// An optional table. The first function tests whether it is present, and the second one adds
+    /// it.
     Optional(fn(&Policy) -> bool, fn(&mut Policy)),
 }
 
-/// The changes of a key for which a guarded service needs its approvers (protocol.md H5).
+/// Which changes of a policy key need approval in a service that restricts its approvers (guarded
+/// declaration change rule, H5).
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PolicyKeyGuard {
     Never,
-    /// A new value, another value, and the removal.
+    /// Adding, changing or removing the value needs approval.
     Always,
-    /// A change for which the function, given the old and the new policy, is true. The number is the key's
-    /// place in an approval request. The state stores that request, so a new key takes the next number.
+    /// A change needs approval if the function returns true for the old and the new policy. The
+    /// number is the key's position in an approval request. Requests are stored in the replicated
+    /// state, so a new key must take the next number.
     IfWeaker(u8, fn(&Policy, &Policy) -> bool),
 }
 
-/// A key or a table below `[policy]`.
+/// Describes one key or table under `[policy]` in a service declaration.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyKey {
     /// The name, with a dot after its table: `loss_bound.max_ms`.
     pub name: &'static str,
-    /// The type and the field.
+    /// The key's type and the accessor for its field.
     pub kind: KeyKind,
     pub(super) guard: PolicyKeyGuard,
     /// The feature level that any value except the default needs.
     pub(super) level: u32,
-    /// The value in the template, as TOML. Empty: the default.
+    /// The TOML value shown in the declaration template. If empty, the default is shown.
     pub example: &'static str,
-    /// The comment in the template.
+    /// The key's comment in the declaration template.
     pub comment: &'static str,
-    /// The column "default" of the reference. Empty: the defaults of the two modes.
+    /// The "default" column of the configuration reference. If empty, the defaults of both modes
+    /// are shown.
     pub default: &'static str,
-    /// The column "allowed" of the reference. Empty: all words of a choice.
+    /// The "allowed" column of the configuration reference. If empty, all values of a choice are
+    /// shown.
     pub allowed: &'static str,
-    /// The column "meaning" of the reference.
+    /// The "meaning" column of the configuration reference.
     pub meaning: &'static str,
 }
 
 impl PolicyKey {
-    /// The table of the key, empty for `[policy]` itself, and the name in that table.
+    /// Splits the key's name into its table (empty for `[policy]` itself) and its name within that
+    /// table.
     pub fn path(&self) -> (&'static str, &'static str) {
         self.name.split_once('.').unwrap_or(("", self.name))
     }
 
-    /// The words of a choice; none for any other kind.
+    /// Returns the allowed values if the key is a choice, and an empty slice otherwise.
     pub fn allowed_values(&self) -> &'static [&'static str] {
         let KeyKind::Word(field) = self.kind else { return &[] };
         field(&mut Policy::default_for(ReplicationMode::Quorum)).allowed_values()
     }
 
-    /// The default in a mode. `None`: this is a table.
+    /// Returns the key's default in `mode`, or `None` if the key is a table.
     pub fn default_value(&self, mode: ReplicationMode) -> Option<KeyValue> {
         self.get(&mut Policy::default_for(mode))
     }
@@ -128,9 +128,11 @@ impl PolicyKey {
         })
     }
 
-    /// Sets the key in a policy that still has its default. `None`: the value does not fit the kind.
+    /// Sets the key in a policy in which it still has its default. Returns `None` if the value does
+    /// not fit the key's type.
     ///
-    /// A value equal to the default leaves an `Option` absent, so the policy keeps its stored bytes.
+    /// A value equal to the default leaves an `Option` absent, so the policy's stored encoding does
+    /// not change.
     #[must_use]
     pub fn declare(&self, policy: &mut Policy, value: KeyValue) -> Option<()> {
         match (self.kind, value) {

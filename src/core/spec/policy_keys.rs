@@ -1,8 +1,8 @@
-//! The keys of a service's policy, each described once.
+//! The single table that describes every key of a service's policy.
 //!
-//! The TOML reader and writer, the JSON form, the guarded keys, the feature level and the operator's field
-//! follow this table. `make fix` writes the template and `docs/config.md` from it. CONTRIBUTING.md says how
-//! to add a key.
+//! The TOML reader and writer, the JSON form, the approval guards, the feature levels and the
+//! Kubernetes operator's field are all derived from it. `make fix` generates the declaration
+//! template and `docs/config.md` from it, and CONTRIBUTING.md explains how to add a key.
 
 use super::policy_key::KeyKind::{Flag, List, Number, Optional, Small, Table, Text, Weights, Word};
 use super::policy_key::PolicyKeyGuard::{Always, IfWeaker, Never};
@@ -231,7 +231,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         comment: "an instance that fails this query gets no reads, and is promoted last",
         meaning: "[a custom health check](health.md#a-check-of-your-own) that runs on every instance",
         ..KEY_DEFAULTS },
-    // The agents run the check's query with a password of their passfile.
+    // Changing the check always needs approval, because the agents run its query with a password
+    // from their passfile.
     PolicyKey { name: "check.user", kind: Text(|it| &mut check_mut(it).user), guard: Always, example: "\"app\"",
         default: "required", allowed: "any role except Regent's own",
         comment: "its password is in each agent's passfile",
@@ -319,12 +320,12 @@ fn verify_mut(policy: &mut Policy) -> &mut VerifyPolicy {
 }
 
 impl Policy {
-    /// The keys of `[policy]`, except `read_weights`.
+    /// Returns the names and values of the keys in `[policy]`, except `read_weights`.
     pub fn keys(&self) -> KeyValues {
         self.values().into_iter().map(|(key, value)| (key.name, value)).collect()
     }
 
-    /// The same keys, with their descriptions.
+    /// Returns the descriptors and values of the keys in `[policy]`, except `read_weights`.
     pub fn values(&self) -> Vec<(&'static PolicyKey, KeyValue)> {
         let (mut clone, mut absent, mut values) = (self.clone(), None, Vec::new());
         for key in POLICY_KEYS {

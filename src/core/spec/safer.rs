@@ -1,20 +1,20 @@
-//! The safer of two policies (protocol.md C7). It binds while it is unknown by which of the two a
-//! holder acts.
+//! Combines two policies into one that is as safe as both. After a policy change, the combination
+//! applies until it is known which policy the primary follows (safer policy rule, C7).
 
 use super::{
     CoordinatorLoss, LossBound, LoweredSync, OnViolation, Policy, ReplicationMode, TooFewSync,
 };
 
 impl Policy {
-    /// The policy that refuses whatever either of the two refuses, and waits as long as either
+    /// Returns a policy that refuses whatever either policy refuses, and waits as long as either
     /// waits.
     ///
-    /// Some fields matter to no holder and to no proof: where and when a failover goes, what is to
-    /// be survived, how long to wait for routers. These are taken from `self`, because people widen
-    /// a scope when the holder can no longer confirm a policy.
+    /// Fields that affect neither the primary nor any proof (failover scope and timing, survival
+    /// goal, waiting for routers) are taken from `self`. Operators must be able to widen the
+    /// failover scope when the primary can no longer confirm a new policy.
     ///
-    /// Quorum mode is the safer one. It accepts no lapse as a proof, and no loss as small enough.
-    /// The receipts that it asks for would satisfy lease mode as well.
+    /// Quorum mode is the safer mode, because it accepts neither lease expiry as a proof nor any
+    /// loss as small enough. The fence acknowledgements that it requires also satisfy lease mode.
     #[must_use]
     pub fn safer(&self, other: &Self) -> Self {
         let either = |is: fn(&Self) -> bool| is(self) || is(other);

@@ -1,8 +1,8 @@
-//! Secrets in settings.
+//! Finds, hides and resolves secrets in a service's PostgreSQL settings.
 //!
-//! `${secret:NAME}` names a file on each host, so the nodes never hold that secret. An inline secret is found
-//! by the word before it. Output shows [`HIDDEN`] in its place, which keeps the stored secret when it is
-//! applied.
+//! `${secret:NAME}` refers to a file on each host, so the coordinators never store that secret. An
+//! inline secret is recognized by the keyword before it. Output shows [`SECRET_PLACEHOLDER`] in its
+//! place, and applying a declaration with that placeholder keeps the stored secret.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use crate::reason;
 /// The placeholder of an inline secret.
 pub const SECRET_PLACEHOLDER: &str = "${hidden}";
 const REFERENCE_PREFIX: &str = "${secret:";
-/// A key with one of these endings has a secret as its value. `-` counts as `_`.
+/// A key with one of these suffixes has a secret as its value. `-` counts as `_`.
 const SECRET_KEY_SUFFIXES: [&str; 10] = [
     "password",
     "passwd",
@@ -27,7 +27,7 @@ const SECRET_KEY_SUFFIXES: [&str; 10] = [
     "_pwd",
 ];
 
-/// The place of a text, which decides how the text is quoted.
+/// Where a configuration text is used, which determines its quoting rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingContext<'a> {
     /// A line of `pg_hba.conf`.
@@ -58,7 +58,8 @@ impl SettingContext<'_> {
         }
     }
 
-    /// The end of the value that begins at `start`, inside the quote `outer` or outside of quotes.
+    /// Returns the end of the value that begins at `start`. `outer` is the enclosing quote
+    /// character, if any.
     fn value_end(self, text: &[u8], start: usize, outer: Option<u8>) -> usize {
         let is_rule = self == Self::Rule;
         let (mut at, mut inner) = (start, None);
@@ -79,7 +80,8 @@ impl SettingContext<'_> {
         at
     }
 
-    /// Where the value of a secret's key begins in `rest`, which follows the key.
+    /// Returns the offset in `rest`, the text after `key`, at which a secret value begins, or
+    /// `None` if no secret follows.
     fn value_start(self, key: &str, rest: &str) -> Option<usize> {
         let is_word_before = key == "Bearer" || key.starts_with("--") && is_secret_key(key);
         let value = match self {
@@ -95,7 +97,7 @@ impl SettingContext<'_> {
         (!value.starts_with("$(")).then_some(rest.len() - value.len())
     }
 
-    /// The inline secrets from left to right: the key before each, and its place.
+    /// Returns the inline secrets from left to right, each as its preceding key and its byte range.
     fn secret_spans(self, text: &str) -> Vec<(&str, Range<usize>)> {
         let is_inline = |(_, span): &(&str, Range<usize>)| {
             let bare = text[span.clone()].trim_matches(['"', '\'']);
@@ -174,8 +176,9 @@ impl SettingContext<'_> {
         Ok(whole + &text[from..])
     }
 
-    /// `text` with the one secret that each placeholder's key has in the `stored` texts. A secret goes only
-    /// where the next reader hides it again.
+    /// Replaces each placeholder in `text` with the secret that the same key has in the `stored`
+    /// texts. Returns `None` if a key has no unique secret, or if a secret would end up where
+    /// `hide` no longer finds it.
     fn fill_placeholders(self, text: &str, stored: &[String]) -> Option<String> {
         let keyed = stored
             .iter()
@@ -198,7 +201,8 @@ impl SettingContext<'_> {
     }
 }
 
-/// The place of the password in a URL without its scheme. People paste keys of S3 with a slash into it.
+/// Returns the byte range of the password in a URL whose scheme was removed. The password may
+/// contain a slash, because users paste S3 keys unescaped.
 fn url_password(url: &str) -> Option<Range<usize>> {
     let url = url.split(|c: char| "\"'".contains(c) || c.is_whitespace()).next()?;
     let authority = url.split('/').next()?;
@@ -208,13 +212,14 @@ fn url_password(url: &str) -> Option<Range<usize>> {
     (end > user.len()).then(|| user.len() + 1..end)
 }
 
-/// The name is that of a file in one directory, so it has no slash and no leading dot.
+/// True if `name` is a valid secret name. It names a file in one directory, so it has no slash and
+/// no leading dot.
 fn is_secret_name(name: &str) -> bool {
     let is_plain = name.bytes().all(|byte| is_word(byte) || byte == b'.');
     is_plain && !name.is_empty() && !name.starts_with('.')
 }
 
-/// Each `${secret:NAME}` of `text`, with its name.
+/// Returns the byte range and name of each `${secret:NAME}` in `text`.
 fn references(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     text.match_indices(REFERENCE_PREFIX).filter_map(|(start, _)| {
         let (name, _) = text[start + REFERENCE_PREFIX.len()..].split_once('}')?;
@@ -222,13 +227,13 @@ fn references(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     })
 }
 
-/// Whether `text` names a secret's file.
+/// True if `text` contains a `${secret:NAME}` reference.
 pub fn has_secret_reference(text: &str) -> bool {
     references(text).next().is_some()
 }
 
 impl ServiceSettings {
-    /// Each value and rule, with its place.
+    /// Returns each parameter value and access rule, with the context that determines its quoting.
     pub fn texts(&self) -> impl Iterator<Item = (SettingContext<'_>, &str)> {
         let own = self.instances.values().flat_map(|own| &own.parameters);
         let values = self.parameters.iter().chain(own);
@@ -236,14 +241,15 @@ impl ServiceSettings {
         values.map(|(name, value)| (SettingContext::Parameter(name), value.as_str())).chain(rules)
     }
 
-    /// Whether the settings have a placeholder or a reference. An older release would take both literally.
+    /// True if the settings contain a secret placeholder or reference, which an older release would
+    /// take literally.
     pub fn has_secret_markers(&self) -> bool {
         self.texts()
             .any(|(_, text)| text.contains(SECRET_PLACEHOLDER) || text.contains(REFERENCE_PREFIX))
     }
 
-    /// The settings for output. Without `shows_commands`, a command is hidden whole: it can hold a secret
-    /// that no word announces.
+    /// Returns the settings with secrets hidden, for display. Unless `shows_commands` is set, shell
+    /// commands are hidden entirely, because they can contain secrets that no keyword reveals.
     #[must_use]
     pub fn with_secrets_hidden(&self, shows_commands: bool) -> Self {
         let mut shown = self.clone();
@@ -258,8 +264,8 @@ impl ServiceSettings {
         shown
     }
 
-    /// Replaces each placeholder by the `stored` secret. Returns the placeholders that have none, and the
-    /// malformed references that are new.
+    /// Replaces each placeholder with the secret from `stored`. Returns an error for each
+    /// placeholder without a stored secret, and for each new malformed reference.
     pub fn restore_secrets(&mut self, stored: &Self) -> Vec<SpecError> {
         let mut unknown =
             restore_values(&mut self.parameters, Some(&stored.parameters), "postgresql");
@@ -290,7 +296,8 @@ impl ServiceSettings {
     }
 }
 
-/// Returns the fields that stay unfilled.
+/// Restores the secrets in parameter values, and returns the fields for which no stored secret was
+/// found.
 fn restore_values(
     values: &mut Parameters,
     stored: Option<&Parameters>,
@@ -313,7 +320,9 @@ fn restore_values(
     unknown
 }
 
-/// An unchanged rule keeps its own secret. A changed rule gets one only if its key has no second.
+/// Restores the secrets in access rules, and returns the fields that could not be filled. An
+/// unchanged rule keeps its own secret. A changed rule gets a secret only if exactly one is stored
+/// for its key.
 fn restore_rules(rules: &mut [String], stored: &[String]) -> Vec<String> {
     let mut unused: Vec<_> =
         stored.iter().map(|rule| (SettingContext::Rule.hide(rule), rule)).collect();

@@ -1,4 +1,4 @@
-//! Tests of [`super::secrets`].
+//! Tests how [`super::secrets`] hides secrets in settings and restores them after an edit.
 
 #![allow(clippy::unwrap_used)]
 

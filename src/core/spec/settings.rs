@@ -1,8 +1,8 @@
-//! What a service declares for its PostgreSQL servers: parameters, access rules, and what single instances
-//! are for.
+//! The settings that a service declares for its PostgreSQL servers: parameters, access rules and
+//! per-instance options.
 //!
-//! PostgreSQL itself judges names and values, at the agents. Here only what Regent sets itself is refused,
-//! and what could not be written to a file.
+//! PostgreSQL itself validates names and values on the agents' hosts. This module refuses only
+//! parameters that Regent manages, and text that cannot be written to a configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +17,15 @@ use crate::state::version::{
     DETECTION_LEVEL, FEATURE_LEVEL, SLOT_WAL_LIMIT_LEVEL, USER_NAME_MAPS_LEVEL,
 };
 
-/// The most parameters or rules of one list.
+/// Maximum number of parameters or rules in one list.
 const MAX_LINES: usize = 500;
-/// The longest value or rule.
+/// Maximum length of a parameter value or rule.
 const MAX_LINE_BYTES: usize = 4_096;
 
 /// Parameters of PostgreSQL, by name.
 pub type Parameters = BTreeMap<String, String>;
 
-/// Parameters that Regent sets itself, and where their users say what they want.
+/// The parameters that Regent manages, each with a hint on what to configure instead.
 static MANAGED_PARAMETERS: [(&str, Reason); 33] = [
     ("archive_recovery_end_command", FIX_OMIT_PARAMETER),
     ("cluster_name", reason!(fix_omit_cluster_name)),
@@ -63,34 +63,35 @@ static MANAGED_PARAMETERS: [(&str, Reason); 33] = [
 ];
 const FIX_OMIT_PARAMETER: Reason = reason!(fix_omit_managed);
 
-/// All of it.
+/// The PostgreSQL settings that a service declares for its servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServiceSettings {
-    /// For all instances.
+    /// The parameters for all instances.
     #[n(0)]
     pub parameters: Parameters,
-    /// Lines of `pg_hba.conf` for clients; `None`: those of each agent's file.
+    /// The `pg_hba.conf` lines for clients. If `None`, each agent uses those in its own
+    /// configuration file.
     #[n(1)]
     pub access: Option<Vec<String>>,
-    /// What differs for single instances.
+    /// Per-instance overrides.
     #[n(2)]
     pub instances: BTreeMap<InstanceName, InstanceSettings>,
-    /// Lines of `pg_ident.conf`, beside those of each host; `None` below feature level 19.
+    /// `pg_ident.conf` lines, in addition to each host's own. `None` below feature level 19.
     #[n(3)]
     #[serde(skip)]
     pub ident: Option<Vec<String>>,
 }
 
-/// What differs for one instance.
+/// The settings that apply to only one instance of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct InstanceSettings {
-    /// In place of those for all, or beside them.
+    /// Parameters that override or add to those for all instances.
     #[n(0)]
     pub parameters: Parameters,
-    /// Commits never wait for it.
+    /// True if the instance must never be a synchronous standby.
     #[n(1)]
     pub never_sync: bool,
-    /// New copies are made from it, while it streams.
+    /// True if new standbys are cloned from this instance while it is streaming.
     #[n(2)]
     pub clone_source: bool,
 }
@@ -101,14 +102,14 @@ impl ServiceSettings {
         *self == Self::default()
     }
 
-    /// The parameters of one instance.
+    /// Returns the effective parameters of one instance, including its overrides.
     pub fn parameters_of(&self, instance: &InstanceName) -> Parameters {
         let mut all = self.parameters.clone();
         all.extend(self.instances.get(instance).into_iter().flat_map(|own| own.parameters.clone()));
         all
     }
 
-    /// The instances for which no commit may wait.
+    /// Returns the instances that must never be synchronous standbys.
     pub fn never_sync(&self) -> BTreeSet<&InstanceName> {
         self.instances.iter().filter(|(_, own)| own.never_sync).map(|(name, _)| name).collect()
     }
@@ -120,17 +121,17 @@ impl ServiceSettings {
         own.or_else(|| self.parameters.get(DELAY)).is_some_and(|it| it != "0")
     }
 
-    /// The instances that new copies are made from.
+    /// Returns the instances from which new standbys are cloned.
     pub fn clone_sources(&self) -> impl Iterator<Item = &InstanceName> {
         self.instances.iter().filter(|(_, own)| own.clone_source).map(|(name, _)| name)
     }
 
-    /// Everything that is wrong with it, for this service.
+    /// Returns all errors in these settings for the service `spec`.
     pub fn validate(&self, spec: &ServiceSpec) -> Vec<SpecError> {
         self.validate_at(spec, FEATURE_LEVEL)
     }
 
-    /// The same in a cluster of this feature level.
+    /// Returns all errors in these settings for a cluster at feature level `level`.
     pub fn validate_at(&self, spec: &ServiceSpec, level: u32) -> Vec<SpecError> {
         let mut problems = Vec::new();
         let mut add = |field: String, problem, fix| {
@@ -187,7 +188,9 @@ impl ServiceSettings {
     }
 }
 
-/// The map `regent` lets a superuser in for a repair. The agent owns exactly the lines that are declared.
+/// True if `line` is an acceptable `pg_ident.conf` line. The map `regent` is reserved, because it
+/// admits a superuser for repairs. Includes and line continuations are refused, so that the agent
+/// manages exactly the declared lines.
 fn is_allowed_ident_line(line: &str) -> bool {
     let name = line.split_whitespace().next().unwrap_or_default().replace('"', "");
     is_single_line(line)

@@ -1,8 +1,8 @@
-//! What a declared service survives the loss of: protocol.md D12, as arithmetic over
-//! the declared localities.
+//! Checks that a declared service survives the loss of any one instance, zone or region, as its
+//! policy requires (survival goal rule, D12).
 //!
-//! It counts only what is declared, never what is up: a declaration that passes here can still be
-//! degraded by what has failed already.
+//! The check uses only the declared localities, not what is currently running, so a service that
+//! passes can still be weakened by earlier failures.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::limits::MAX_INSTANCES;
 use crate::reason;
 
 impl ServiceSpec {
-    /// Checks the survival goal (protocol.md D12), and that an instance is left that can be promoted.
+    /// Checks the survival goal (D12), and that a promotable instance remains after each loss.
     pub(super) fn check_survival(&self, problems: &mut ValidationErrors) {
         let Some(areas) = self.failure_domains(problems) else { return };
         let scope_reaches = match self.policy.survive {
@@ -54,13 +54,13 @@ impl ServiceSpec {
         }
     }
 
-    /// Warns of each area whose loss leaves a primary without the standbys that its commits wait for. No
-    /// write is lost then, so the declaration is accepted.
+    /// Warns about each zone or region whose loss would leave a primary without enough synchronous
+    /// standbys. Commits would block but no write would be lost, so the declaration is accepted.
     pub(super) fn warn_of_survival(&self, warnings: &mut ValidationErrors) {
         let policy = &self.policy;
         let may_block =
             policy.mode == ReplicationMode::Quorum && policy.on_too_few_sync == TooFewSync::Block;
-        // A service of two has its own warning.
+        // A service with two instances gets a separate warning.
         let is_judged = (3..=MAX_INSTANCES).contains(&self.instances.len());
         if !may_block || !is_judged || policy.survive == SurvivalTarget::Instance {
             return;
@@ -90,8 +90,8 @@ impl ServiceSpec {
         }
     }
 
-    /// The area of each instance: what one disaster of the survival goal takes whole. `None` when
-    /// an instance does not say where it is.
+    /// Returns each instance's failure domain (instance, zone or region, depending on the survival
+    /// goal). Returns `None` if an instance lacks the required locality.
     fn failure_domains(&self, problems: &mut ValidationErrors) -> Option<Vec<String>> {
         let mut complete = true;
         let mut areas = Vec::with_capacity(self.instances.len());
@@ -121,14 +121,16 @@ impl ServiceSpec {
         complete.then_some(areas)
     }
 
-    /// For each instance as primary and each area lost: enough members of its sync set must be left
-    /// to fence and recruit (if the primary was lost too), or to go on acknowledging.
+    /// Checks every combination of primary and lost failure domain. If the primary is lost too,
+    /// enough synchronous standbys must remain to fence it and to have every commit. Otherwise
+    /// enough must remain to keep acknowledging commits.
     fn check_quorum_survival(&self, areas: &[String], problems: &mut ValidationErrors) {
         let (k, k_min) = (self.policy.sync_standbys, self.policy.min_sync_standbys);
         if k == 0 || k as usize > self.max_sync_candidates() || k_min == 0 || k_min > k {
             return; // Said already, by the field that is wrong.
         }
-        // Where only the primary's region acknowledges, the goal binds in the region that it is in usually.
+        // If only the primary's region acknowledges commits, the goal applies only in the primary's
+        // preferred region.
         let scope = self.policy.placement.sync_scope;
         let home = self.home_region().filter(|_| scope == SyncScope::Region);
         let mut said = BTreeSet::new();
@@ -155,8 +157,8 @@ impl ServiceSpec {
                     .count();
                 let with_primary = lost == area;
                 let need = if with_primary { members - k + 1 } else { k_min };
-                // Where no second instance remains nothing could acknowledge: a warning, because
-                // a service of two is a fair choice.
+                // If no other instance remains, nothing could acknowledge commits. That is only a
+                // warning, because a service with two instances is a reasonable choice.
                 let alone = !with_primary && outside == 0;
                 if outside >= need || alone || !said.insert((lost, need)) {
                     continue;

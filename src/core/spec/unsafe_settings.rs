@@ -1,30 +1,31 @@
-//! The settings by which a PostgreSQL server would act without the log (D19).
+//! The PostgreSQL settings with which a server could change its role or lose data without the
+//! coordinators' decision (unsafe settings rule, D19).
 //!
-//! Declarations, adoption and the review of a host's files all use this list. `apply` does not: a declaration
-//! that an earlier release stored must still load, and the agents override its settings.
+//! New declarations, adoptions and the review of a host's files are checked against this list.
+//! `apply` does not check it, because a declaration stored by an earlier release must still load,
+//! and the agents override its settings anyway.
 
 use super::{Parameters, ServiceSettings, ServiceSpec, SpecError};
 use crate::reason;
 
-/// How an agent keeps a setting from acting.
+/// How an agent neutralizes an unsafe PostgreSQL setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Countermeasure {
-    /// Each start empties the setting on the command line, which no file overrides.
+    /// The agent sets an empty value on the server's command line, which no file can override.
     Emptied,
     /// Regent writes the setting into its own file, and removes it from `postgresql.auto.conf`.
     Managed,
-    /// None is needed: alone, the setting changes no role. Only a new declaration is refused.
+    /// No action is needed, because the setting alone changes no role. It is only refused in new
+    /// declarations.
     None,
 }
 
-/// One such setting.
+/// A PostgreSQL setting with which a server could bypass the coordinators' control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnsafeSetting {
-    /// Its name.
     pub name: &'static str,
-    /// What the server would do.
+    /// The harm that the setting could cause, for error messages.
     pub effect: &'static str,
-    /// What the agent does about it.
     pub countermeasure: Countermeasure,
     /// The last major version of PostgreSQL that has the setting.
     pub last_version: u32,
@@ -41,7 +42,7 @@ const fn unsafe_setting(
     UnsafeSetting { name, effect, countermeasure, last_version: u32::MAX }
 }
 
-/// The whole list.
+/// All PostgreSQL settings with which a server could bypass the coordinators' control.
 pub const UNSAFE_SETTINGS: [UnsafeSetting; 11] = [
     unsafe_setting("recovery_target", ENDS_RECOVERY, Countermeasure::Emptied),
     unsafe_setting("recovery_target_lsn", ENDS_RECOVERY, Countermeasure::Emptied),
@@ -75,17 +76,18 @@ pub const UNSAFE_SETTINGS: [UnsafeSetting; 11] = [
     ),
 ];
 
-/// Agents override these settings too, but earlier releases took them into declarations.
+/// Further settings that new declarations may not contain. Agents override them, but earlier
+/// releases accepted them.
 const ALSO_REFUSED: [&str; 1] = ["wal_receiver_status_interval"];
 
 impl UnsafeSetting {
-    /// The entry of a setting that agents override.
+    /// Returns the entry for the setting `name` if agents override that setting.
     pub fn overridden(name: &str) -> Option<&'static Self> {
         let is_it = |it: &&Self| it.name.eq_ignore_ascii_case(name);
         UNSAFE_SETTINGS.iter().find(is_it).filter(|it| it.countermeasure != Countermeasure::None)
     }
 
-    /// The settings of a file or a declaration that would change a role.
+    /// Returns the settings in `parameters` that could change a server's role.
     pub fn in_force(parameters: &Parameters) -> impl Iterator<Item = &'static Self> {
         let is_set = |it: &&Self| parameters.get(it.name).is_some_and(|value| !value.is_empty());
         UNSAFE_SETTINGS
@@ -96,7 +98,8 @@ impl UnsafeSetting {
 }
 
 impl ServiceSettings {
-    /// The refused settings that this declaration adds to the `stored` one, or changes.
+    /// Returns an error for each unsafe setting that this declaration adds or changes relative to
+    /// `stored`.
     pub fn check_new_unsafe_settings(
         &self,
         stored: Option<&Self>,

@@ -1,8 +1,8 @@
-//! The rules for a declaration. Every problem is reported at once, each with the path of its field
-//! as in the TOML file, what is wrong, and what would be right.
+//! Validates a service declaration. All errors are reported at once, each with its field's path in
+//! the TOML file, the problem and the fix.
 //!
-//! It must give the same answer on every replica: only the declaration and the replicated timing
-//! go in.
+//! The result must be the same on every replica, so it depends only on the declaration and on
+//! replicated settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,18 +16,21 @@ use crate::reason::Reason;
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, FEATURE_LEVEL};
 use crate::timing::{Timing, TtlRequest};
 
-/// What an agent needs to stop PostgreSQL, until its own measurements say more (C6).
+/// The time that the lease timing budget (C6) assumes an agent needs to stop PostgreSQL, unless the
+/// agent's own measurements show more.
 const FENCE_BUDGET_MS: u64 = 250;
-/// Longest wait for an orderly restart: beyond an hour the service is plainly down.
+/// The upper limit for `restart_grace_ms`. After an hour the service is clearly down.
 const MAX_RESTART_GRACE_MS: u64 = 3_600_000;
-/// Longest pause between automatic failovers: a week. To have none at all, pause the service.
+/// The upper limit for `failover_cooldown_ms`: one week. To disable automatic failovers, pause the
+/// service instead.
 const MAX_COOLDOWN_MS: u64 = 604_800_000;
-/// Longest wait for routers: a change that people have asked for must not hang by one that is gone.
+/// The upper limit for waiting for routers, so that a dead router cannot block a requested role
+/// change.
 const MAX_AWAIT_ROUTERS_MS: u64 = 60_000;
-/// A host name of DNS.
+/// Maximum length of a DNS host name.
 const MAX_HOST_BYTES: usize = 253;
 
-/// Collects what is wrong.
+/// Collects the errors or warnings found in a declaration.
 #[derive(Default)]
 pub(super) struct ValidationErrors(Vec<SpecError>);
 
@@ -59,12 +62,12 @@ impl ValidationErrors {
 }
 
 impl ServiceSpec {
-    /// Everything that forbids this declaration in a cluster with this timing; empty: it is fine.
+    /// Returns all errors in this declaration for a cluster with this timing profile.
     pub fn validate(&self, timing: &Timing) -> Vec<SpecError> {
         self.validate_at(timing, FEATURE_LEVEL)
     }
 
-    /// The same in a cluster at this feature level.
+    /// Like `validate`, for a cluster at feature level `level`.
     pub fn validate_at(&self, timing: &Timing, level: u32) -> Vec<SpecError> {
         let mut problems = ValidationErrors::default();
         problems.check_text("description", &self.description, MAX_TEXT_BYTES);
@@ -85,14 +88,15 @@ impl ServiceSpec {
         {
             problems.add("policy.tags", reason!(bad_tags), reason!(fix_tags));
         }
-        // With too many or doubled instances the arithmetic would only add noise.
+        // Skip the survival check if the instance list is invalid, because its errors would only
+        // add noise.
         if problems.0.iter().all(|problem| !problem.field.starts_with("instances")) {
             self.check_survival(&mut problems);
         }
         problems.0
     }
 
-    /// What is allowed, but probably not meant; in the same form.
+    /// Returns warnings about settings that are allowed but probably unintended.
     pub fn warnings(&self) -> Vec<SpecError> {
         let mut warnings = ValidationErrors::default();
         let bound = &self.policy.loss_bound;
@@ -349,13 +353,13 @@ impl ServiceSpec {
 }
 
 impl InstanceSpec {
-    /// Whether it may ever become primary.
+    /// True if the instance's priority allows it to become primary.
     pub fn is_promotable(&self) -> bool {
         self.priority > 0
     }
 }
 
-/// Checks `host:port`; an IPv6 address stands in brackets.
+/// Checks a `host:port` address. An IPv6 host must be in brackets.
 pub(super) fn check_address(address: &str) -> Result<(), Reason> {
     let Some((host, port)) = address.rsplit_once(':') else {
         return Err(reason!(no_port));
@@ -389,7 +393,7 @@ pub(super) fn check_address(address: &str) -> Result<(), Reason> {
     Ok(())
 }
 
-/// So that a hostile address does not fill a terminal.
+/// Truncates `text` for an error message, so that a huge address cannot flood the terminal.
 fn shorten(text: &str) -> String {
     text.chars().take(80).collect()
 }

@@ -1,4 +1,4 @@
-//! Each rule of a declaration, by the field that it names.
+//! Tests each validation rule for service declarations by checking which field the error reports.
 
 use super::super::*;
 use crate::timing::Timing;

@@ -1,4 +1,5 @@
-//! When the cluster verifies a service by itself.
+//! The policy for automatic verifications, which compare the data of a service's instances on a
+//! schedule or after a failover.
 
 use minicbor::{Decode, Encode};
 
@@ -11,23 +12,23 @@ use crate::verify::VerifyEffort;
 /// The shortest and the longest interval of a schedule: a minute and a year.
 const INTERVAL_RANGE_MS: (u64, u64) = (60_000, 366 * 86_400_000);
 
-/// The table `policy.verify`.
+/// The `policy.verify` table, which schedules automatic data verifications.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VerifyPolicy {
-    /// The time from the beginning of one verification to that of the next, in milliseconds; 0: no schedule.
+    /// The time between the starts of two verifications, in milliseconds. 0 disables the schedule.
     #[n(0)]
     pub every_ms: u64,
     /// A verification follows each failover.
     #[n(1)]
     pub after_failover: bool,
-    /// How these verifications read.
+    /// How thoroughly and how fast these verifications read.
     #[n(2)]
     pub effort: VerifyEffort,
 }
 
 impl VerifyPolicy {
-    /// The rate of a policy that names none. No operator watches such a run, so it leaves the disk to
-    /// clients.
+    /// The default read rate in MiB/s. No operator watches an automatic run, so it must leave disk
+    /// bandwidth for clients.
     pub const DEFAULT_MIB_S: u32 = 50;
 }
 

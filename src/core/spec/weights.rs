@@ -1,4 +1,5 @@
-//! The shares of the reads that operators give to standbys: for a canary, or to move reads step by step.
+//! The read traffic weights that operators assign to standbys, for example to test a canary or to
+//! shift reads gradually.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,23 @@ use super::validate::ValidationErrors;
 use crate::id::InstanceName;
 use crate::reason;
 
-/// The weights of the instances that do not have the full one.
+/// The declared read weights by instance. An instance that is not listed has the full weight.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[cbor(transparent)]
 pub struct ReadWeights(#[n(0)] pub BTreeMap<InstanceName, u32>);
 
 impl ReadWeights {
-    /// The weight of an instance that is not named, and the highest one.
+    /// The maximum weight, which is also the default.
     pub const FULL: u32 = 100;
 
-    /// The declared weight of an instance; 0: it gets no new readers.
+    /// Returns the declared weight of an instance. With 0, the instance gets no new read
+    /// connections.
     pub fn weight_of(&self, instance: &InstanceName) -> u32 {
         self.0.get(instance).copied().unwrap_or(Self::FULL)
     }
 
-    /// A declared weight, lowered to `percent` for lag. Lag alone never makes it 0.
+    /// Scales a declared weight to `percent` to account for lag. It rounds up, so lag alone never
+    /// makes a weight 0.
     pub fn scale_for_lag(declared: u32, percent: u32) -> u32 {
         declared.saturating_mul(percent).div_ceil(Self::FULL)
     }

@@ -1,7 +1,9 @@
-//! Open alerts, and the outbox of their notifications (docs/adr/0037). No decision reads these rows.
+//! Stores open alerts and the outbox of their notifications (docs/adr/0037). No failover decision
+//! depends on these rows.
 //!
-//! The entry that changes an alert also appends its notification, so a new leader loses none. The outbox has
-//! the newest notifications, and each receiver has a position in it.
+//! The log entry that changes an alert also appends the notification to the outbox, so a change of
+//! the Raft leader loses no notification. The outbox keeps the newest notifications, and each
+//! receiver has its own position in the outbox.
 
 use std::collections::BTreeSet;
 
@@ -23,63 +25,70 @@ use crate::reason;
 use crate::reply::{Rejection, Reply};
 use crate::time::WallMs;
 
-/// The length of the outbox: weeks of ordinary trouble, in less than a megabyte.
+/// Maximum number of notifications in the outbox. This covers weeks of ordinary incidents in less
+/// than a megabyte.
 pub const MAX_NOTIFICATIONS: u64 = 1_024;
-/// Further symptoms wait until an alert resolves.
+/// Maximum number of open alerts. At this limit, a new symptom gets no alert until another alert
+/// resolves.
 pub const MAX_ALERTS: usize = 4_096;
 
-/// An open alert.
+/// An alert that has been raised and has not yet resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Alert {
-    /// Its newest notification.
+    /// The most recent notification for this alert.
     #[n(0)]
     pub last: Notification,
-    /// The symptoms that last. There is at least one, and no other alert has it.
+    /// The symptoms that are still present. The set is never empty, and no two alerts share an
+    /// active symptom.
     #[n(1)]
     pub active: BTreeSet<Symptom>,
-    /// The symptoms that are gone. If one returns, it opens another alert.
+    /// The symptoms that have disappeared. A symptom that returns opens a new alert.
     #[n(2)]
     pub cleared: Vec<Symptom>,
 }
 
-/// A receiver's position in the outbox. Its address and its secret are only in the nodes' files.
+/// A notification receiver's position in the outbox. The receiver's address and secret are not
+/// replicated: they exist only in the coordinators' local files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ReceiverSubscription {
-    /// The entry that added it. Earlier failovers and drills are no news.
+    /// Revision of the log entry that added the receiver. Failovers and drills before this revision
+    /// are not announced.
     #[n(0)]
     pub since: Revision,
-    /// The number of the last notification that needs no further attempt.
+    /// Sequence number of the last notification that needs no further delivery attempt.
     #[n(1)]
     pub through: u64,
-    /// The notifications that the receiver has refused, or that left a full outbox before it took them.
+    /// Number of notifications that the receiver refused, or that were evicted from a full outbox
+    /// before delivery.
     #[n(2)]
     pub dropped_count: u64,
 }
 
-/// How far a receiver is behind.
+/// Delivery statistics that show how far one notification receiver is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiverBacklog {
-    /// The notifications that wait.
+    /// Number of notifications that await delivery.
     pub pending: u64,
-    /// The time of the oldest of them.
+    /// Time of the oldest undelivered notification, or `None` if all are delivered.
     pub oldest_at: Option<WallMs>,
-    /// See [`Subscription::dropped_count`].
+    /// Number of notifications that the receiver refused, or that were evicted before delivery.
     pub dropped: u64,
 }
 
-/// Reads the outbox.
+/// A read-only view of the alert notifications and of each receiver's delivery position.
 #[derive(Clone, Copy)]
 pub struct NotificationOutbox<'a>(&'a Tables);
 
 impl ReplicatedState {
-    /// The notifications that receivers have not taken yet.
+    /// Returns a view of the alert notifications and their delivery status.
     pub fn outbox(&self) -> NotificationOutbox<'_> {
         NotificationOutbox(&self.tables)
     }
 }
 
 impl<'a> NotificationOutbox<'a> {
-    /// The notifications that wait for a receiver, with their numbers, oldest first.
+    /// Returns the notifications that await delivery to `receiver`, with their sequence numbers,
+    /// oldest first.
     pub fn pending(
         self,
         receiver: &str,
@@ -92,7 +101,7 @@ impl<'a> NotificationOutbox<'a> {
         self.0.notifications().range(through + 1..).map(|(number, it)| (*number, it.as_ref()))
     }
 
-    /// The backlog of each receiver.
+    /// Returns each receiver's name and delivery backlog.
     pub fn backlogs(self) -> impl Iterator<Item = (&'a str, ReceiverBacklog)> {
         self.0.subscriptions().iter().map(move |(name, row)| {
             let oldest_at = self.pending(name).next().map(|(_, it)| it.at);
@@ -101,7 +110,8 @@ impl<'a> NotificationOutbox<'a> {
         })
     }
 
-    /// Whether this is a failover that an alert has named, open or resolved.
+    /// Returns true if `symptom` is a failover that an alert has already reported, even if that
+    /// alert has since resolved.
     pub fn has_announced(self, symptom: &Symptom) -> bool {
         let newest = self.0.announced_failovers().get(&symptom.subject).map(|it| **it);
         symptom.kind == AlertKind::Failover && symptom.operation <= newest
@@ -114,7 +124,8 @@ impl<'a> NotificationOutbox<'a> {
 
 pub(super) fn run(tx: &mut Transaction<'_>, command: AlertCommand) -> Result<Reply, Rejection> {
     require_coordinator(tx)?;
-    // Each handler returns `None` for a command that came twice or too late, before it writes.
+    // Each handler returns `None`, without writing anything, if the command is a duplicate or is
+    // outdated.
     let done = match command {
         AlertCommand::Open { symptoms, severity, message } => open(tx, symptoms, severity, message),
         AlertCommand::Escalate { id, message } => escalate(tx, id, message),
@@ -222,7 +233,8 @@ fn unsubscribe(tx: &mut Transaction<'_>, receiver: String) -> Option<()> {
     let count = NotificationOutbox(tx.tables()).pending(&receiver).count();
     tx.audit("receiver.remove", &receiver, "", reason!(receiver_removed, count));
     tx.set_subscription(&receiver, None);
-    // Without a receiver the leader does not look, so these alerts would never resolve.
+    // The Raft leader does not evaluate alerts when there is no receiver, so these alerts would
+    // never resolve.
     if tx.tables().subscriptions().is_empty() {
         for id in Vec::from_iter(tx.tables().alerts().keys().copied()) {
             tx.set_alert(&id, None);
@@ -252,7 +264,8 @@ fn advance_receiver(
     Some(())
 }
 
-/// A full outbox drops its oldest notification, because the newest ones tell the present state.
+/// Appends a notification to the outbox. A full outbox drops its oldest notification, because the
+/// newest ones describe the current state.
 fn append_notification(tx: &mut Transaction<'_>, notification: Notification) {
     let number = NotificationOutbox(tx.tables()).last_sequence_number() + 1;
     tx.set_notification(&number, Some(notification));

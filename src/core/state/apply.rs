@@ -1,16 +1,19 @@
-//! The way of one entry: read, deduplicate, run, check, and only then let it stand.
+//! Applies one Raft log entry: decodes it, deduplicates it, runs its handler, checks the
+//! invariants, and only then commits the result.
 //!
-//! Total: whatever the bytes, `apply` returns, and every replica returns the same. Three things can
-//! go wrong with an entry, and none of them stops a node:
+//! `apply` returns for any input, and returns the same result on every coordinator. An entry can
+//! fail in three ways, and none of them stops the coordinator:
 //!
-//! - **A rule says no.** The handler checks before it writes, so nothing was written; the refusal
-//!   is a reply and, where it was an attempt to act, an audit record.
-//! - **It cannot be read** (its body, or all of it).
-//! - **It breaks an invariant, or its handler panics.** The journal puts every row back.
+//! - **A rule rejects the command.** Handlers validate before they write, so nothing has changed.
+//!   The caller gets the rejection, and an attempt to change something is recorded in the audit
+//!   log.
+//! - **The entry or its command cannot be decoded.**
+//! - **The handler panics or violates an invariant.** The journal restores every row.
 //!
-//! The last two are *poison*: if the envelope names a service, that service is quarantined, and
-//! nothing else; otherwise the entry is refused and recorded. It is deterministic, so all replicas
-//! quarantine the same service at the same revision and go on.
+//! In the last two cases the entry is called *poisoned*. If its envelope specifies a service, that
+//! service alone is quarantined. Otherwise the entry is rejected and recorded in the audit log.
+//! This is deterministic too, so all coordinators quarantine the same service at the same revision
+//! and continue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -32,7 +35,8 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, RejectionKind, Reply};
 use crate::time::WallMs;
 
-/// What an entry came to, before it stands.
+/// The reply and the writes of a log entry, before its audit records, hash and revision are
+/// committed.
 struct EntryOutcome {
     at: WallMs,
     reply: Reply,
@@ -40,11 +44,13 @@ struct EntryOutcome {
 }
 
 impl ReplicatedState {
-    /// Applies one entry. Total: whatever the bytes, it returns, and replicas return the same.
+    /// Applies one Raft log entry. Returns for any input, with the same result on every
+    /// coordinator.
     ///
-    /// Revisions must rise. One that does not, and any entry behind a [`version::Barrier`], changes
-    /// nothing at all and is answered with a rejection: both mean that the shell is wrong or must
-    /// stop, and neither may be taken for a state transition.
+    /// Revisions must increase. If `revision` does not, or if this binary is too old for the
+    /// cluster (see [`version::VersionBarrier`]), the entry is rejected and changes nothing, not
+    /// even the revision. Such a rejection is not a state transition: it means that the caller has
+    /// a bug or must stop the coordinator.
     pub fn apply(&mut self, revision: Revision, bytes: &[u8]) -> AppliedEntry {
         if let Some(refused) = self.reject_if_inapplicable(revision) {
             return reject_without_applying(revision, refused);
@@ -55,7 +61,8 @@ impl ReplicatedState {
         self.commit_outcome(HashedEntryKind::Command, revision, bytes, outcome)
     }
 
-    /// Applies a membership entry. Consensus has checked it; here it is kept and recorded.
+    /// Applies a Raft membership change. Raft has already validated it, so this only stores and
+    /// audits the new members.
     pub fn apply_membership(
         &mut self,
         revision: Revision,
@@ -80,12 +87,12 @@ impl ReplicatedState {
         let mut journal = Journal::default();
         let mut tx = Transaction::new(&mut self.tables, &mut journal, revision, &by, self.at);
         cluster::set_members(&mut tx, voters, learners);
-        // Raft's own entries carry no wall time; the newest one known says "not before".
+        // Raft's own entries have no timestamp, so use the newest known time as a lower bound.
         let outcome = EntryOutcome { at: self.at, reply: Reply::Done { revision }, journal };
         self.commit_outcome(HashedEntryKind::Members, revision, &entry, outcome)
     }
 
-    /// Applies an empty entry, as a new leader writes it.
+    /// Applies the empty entry that a newly elected Raft leader appends.
     pub fn apply_blank(&mut self, revision: Revision) -> AppliedEntry {
         if let Some(refused) = self.reject_if_inapplicable(revision) {
             return reject_without_applying(revision, refused);
@@ -178,7 +185,9 @@ impl ReplicatedState {
         (outcome, keep)
     }
 
-    /// Runs `handler`; rolls back and says why if it left the state broken.
+    /// Runs `handler` in a transaction. If the handler panics, violates an invariant, or rejects
+    /// the command after writing, this rolls back the writes and returns the reason as the outer
+    /// error.
     pub(super) fn run_in_transaction(
         &mut self,
         revision: Revision,
@@ -187,10 +196,12 @@ impl ReplicatedState {
     ) -> Result<(Result<Reply, Rejection>, Journal), Reason> {
         let mut journal = Journal::default();
         let mut tx = Transaction::new(&mut self.tables, &mut journal, revision, by, self.at);
-        // Sound: whatever a panic leaves half done is in the journal, and is put back below.
+        // Catching the panic is sound, because the journal records every partial write and is
+        // rolled back below.
         let result = catch_unwind(AssertUnwindSafe(|| handler(&mut tx)));
         let broken = match &result {
-            // The panic's own text is left out: another build could word it differently.
+            // Omit the panic message, because another build could word it differently and the
+            // replicas would diverge.
             Err(_) => Some(reason!(handler_panicked)),
             Ok(Err(_)) if !journal.has_no_writes() => Some(reason!(refused_after_write)),
             Ok(_) => invariants::check_written_rows(&self.tables, &journal, revision)
@@ -206,7 +217,8 @@ impl ReplicatedState {
         }
     }
 
-    /// An entry that could not be read or was rolled back.
+    /// Handles an entry that could not be decoded or was rolled back. Quarantines the entry's
+    /// service if there is one, and otherwise only writes an audit record.
     fn poison_entry(
         &mut self,
         revision: Revision,
@@ -230,7 +242,8 @@ impl ReplicatedState {
         EntryOutcome { at, reply, journal }
     }
 
-    /// An entry that was refused before its envelope was read, so its sender is unknown.
+    /// Builds the outcome of an entry that was rejected before its envelope was decoded, so that
+    /// its sender is unknown.
     fn reject_undecoded(&self, refused: Rejection) -> EntryOutcome {
         let mut journal = Journal::default();
         let note =
@@ -239,7 +252,8 @@ impl ReplicatedState {
         EntryOutcome { at: self.at, reply: Reply::Rejected(refused), journal }
     }
 
-    /// Lets an outcome stand: audit records, hash, revision, effects.
+    /// Commits an entry's outcome: appends its audit records, updates the rolling hash and the
+    /// revision, and returns its effects.
     fn commit_outcome(
         &mut self,
         kind: HashedEntryKind,
@@ -283,7 +297,8 @@ const UNREADABLE_ENTRY: Reason = reason!(entry_unreadable);
 const UNREADABLE_BODY: Reason = reason!(body_unreadable);
 const WRONG_SCOPE: Reason = reason!(wrong_scope);
 
-/// Decodes all of `bytes`; what is left over is as bad as what is missing.
+/// Decodes a value from `bytes`. Returns `None` if the bytes are malformed, incomplete, or followed
+/// by trailing bytes.
 fn decode_exact<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Option<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Some(value),
@@ -296,8 +311,9 @@ fn reject_without_applying(revision: Revision, refused: Rejection) -> AppliedEnt
     AppliedEntry { revision, reply, changes: vec![], clocks: vec![], audit: vec![] }
 }
 
-/// A refusal by a rule. A lost compare-and-set and a late duplicate are part of normal work; all
-/// else was an attempt to act and is recorded (S14).
+/// Builds the outcome of a command that a rule rejected. The rejection is audited under the audit
+/// completeness rule (S14), unless it is a lost compare-and-set or a late duplicate, which are both
+/// routine.
 fn reject_command(
     entry: &CommandEntry,
     attempt: &'static str,
@@ -319,7 +335,7 @@ fn audit_outcome(refused: &Rejection) -> Reason {
     reason!(refused, why = refused.reason())
 }
 
-/// Only tests record entries, for the golden log.
+/// Does nothing outside tests. The test version records entries for the golden log.
 #[cfg(not(test))]
 const fn record(_: ([u8; 16], [u8; 16]), _: HashedEntryKind, _: &[u8], _: &AppliedEntry) {}
 

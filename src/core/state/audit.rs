@@ -1,16 +1,18 @@
-//! The audit chain: which principal did what, why, and what came of it. Each record carries the
-//! hash of the one before (S14).
+//! The audit log: which principal did what, why, and with what result. Each record contains the
+//! hash of the previous record, so that changes and gaps are detectable. It implements the audit
+//! completeness rule (S14).
 //!
-//! What is in it: every change of services, partitions and elections' leadership (granted,
-//! resigned, lost, void), preferences, incarnation, timing, feature level, boots, membership,
-//! quarantine, people's acts, and every refused attempt at those (repeated ones counted, see
+//! The log records every change to services, partitions, election leadership (granted, resigned,
+//! lost or voided), election preferences, the cluster incarnation, timing, the feature level and
+//! membership. It also records coordinator starts, quarantines, operator actions, and every
+//! rejected attempt at any of these. Repeated rejections are counted instead of listed (see
 //! `refusals`).
 //!
-//! What is not, on purpose: opening, renewing and closing a session that leads nothing, a place in
-//! a queue, and proclaimed values. These are the data that the cluster serves, 12,000 and more a
-//! second. A chain that held them would be a second log that no operator reads. It would also push
-//! the records that matter out of the window within a second. Compare-and-set losers are not in it
-//! either: they change nothing and are part of normal work.
+//! The log deliberately omits the opening, renewing and closing of sessions that lead no election,
+//! changes to election queues, and the values that election leaders publish. These are the
+//! cluster's regular workload, at 12,000 or more per second. No operator would read them, and they
+//! would push the important records out of the retained window within a second. Lost
+//! compare-and-set attempts are omitted too, because they are routine and change nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,40 +27,41 @@ use crate::limits::AUDIT_WINDOW;
 use crate::reason::Reason;
 use crate::time::WallMs;
 
-/// SHA-256 of a record, over its fields and the hash of the record before.
+/// SHA-256 hash of an audit record, computed over its fields and the previous record's hash.
 pub type AuditHash = [u8; 32];
 
-/// One record.
+/// One record in the hash-chained audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AuditRecord {
-    /// Rises by one per record, over the whole life of the cluster; the first is 1.
+    /// Sequence number. It starts at 1 and increases by one per record, for as long as the cluster
+    /// exists.
     #[n(0)]
     pub number: u64,
-    /// The entry that made it.
+    /// Revision of the Raft log entry that produced this record.
     #[n(1)]
     pub revision: Revision,
-    /// Incarnation counter at that time.
+    /// The cluster's incarnation counter when the record was written.
     #[n(2)]
     pub incarnation: u64,
-    /// The proposer's wall clock, for people.
+    /// Wall-clock time on the coordinator that proposed the entry. For display only.
     #[n(3)]
     pub at: WallMs,
-    /// The principal: `<role>/<name>`.
+    /// The principal that acted, as `<role>/<name>`.
     #[n(4)]
     pub who: String,
-    /// What: a verb, as `services.write` or `election.granted`.
+    /// The action, such as `services.write` or `election.granted`.
     #[n(5)]
     pub what: String,
-    /// On what.
+    /// The object of the action, such as a service or an election.
     #[n(6)]
     pub resource: String,
-    /// Why: a person's reason, or the rule that made it happen.
+    /// The reason that an operator gave, or the rule that caused the action.
     #[n(7)]
     pub why: Reason,
-    /// What came of it: `done`, `refused: ...`.
+    /// The result of the action, such as `done` or `refused: ...`.
     #[n(8)]
     pub outcome: Reason,
-    /// Hash of the record before; zeros for the first.
+    /// Hash of the previous record, or zeros for the first record.
     #[cbor(n(9), with = "minicbor::bytes")]
     pub before: AuditHash,
     /// Hash of this record.
@@ -67,9 +70,9 @@ pub struct AuditRecord {
 }
 
 impl AuditRecord {
-    /// The hash its fields call for. Each text goes in with its length in front, so that no two
-    /// different records share an encoding. A reason goes in as its recorded sentence, which no release
-    /// rewords.
+    /// Computes the hash from the record's fields. Each string is prefixed with its length, so that
+    /// two different records never hash the same bytes. A `Reason` is hashed as its recorded
+    /// sentence, whose wording no release changes.
     pub fn computed_hash(&self) -> AuditHash {
         let mut hasher = Sha256::new();
         hasher.update(b"regent audit record 1");
@@ -85,13 +88,15 @@ impl AuditRecord {
         hasher.finalize().into()
     }
 
-    /// What a positional format loses of this record: the codes of `why` and `outcome`. Empty without codes.
+    /// Encodes the reason codes of `why` and `outcome`, which the legacy positional format cannot
+    /// store. Returns an empty vector if neither has a code.
     pub fn encode_reason_codes(&self) -> Vec<u8> {
         let has_codes = self.why.code().or(self.outcome.code()).is_some();
         if has_codes { cbor_codec::encode(&(&self.why, &self.outcome)) } else { Vec::new() }
     }
 
-    /// Takes [`Self::codes`] back, if they give the sentences that the hash covers.
+    /// Restores the reason codes that [`Self::encode_reason_codes`] encoded. Ignores them unless
+    /// they produce the same sentences that the record's hash covers.
     #[must_use]
     pub fn with_reason_codes(self, codes: &[u8]) -> Self {
         match cbor_codec::decode::<(Reason, Reason)>(codes) {
@@ -103,51 +108,52 @@ impl AuditRecord {
     }
 }
 
-/// A place in the chain: the last record known to be good.
+/// A position in the audit chain, identified by the number and hash of the last trusted record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AuditAnchor {
-    /// Its number; 0 before the first record.
+    /// Sequence number of the record, or 0 for the position before the first record.
     #[n(0)]
     pub number: u64,
-    /// Its hash; zeros before the first record.
+    /// Hash of the record, or zeros for the position before the first record.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub hash: AuditHash,
 }
 
-/// What is wrong with a chain, and at which record first.
+/// The first defect found while verifying the audit chain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuditFault {
-    /// Records are missing, doubled or out of order.
+    /// Records are missing, duplicated or out of order.
     #[error("record {found} stands where record {expected} must be")]
     Gap {
-        /// The number that must come.
+        /// The record number that should have come next.
         expected: u64,
-        /// The number that came.
+        /// The record number that came instead.
         found: u64,
     },
-    /// A field was changed after the record was made.
+    /// A record was modified after it was written, so its fields no longer match its hash.
     #[error("record {number} (revision {revision}) was changed: its fields do not give its hash")]
     Changed {
-        /// Which record.
+        /// Sequence number of the modified record.
         number: u64,
-        /// Its entry.
+        /// Revision of the Raft log entry that produced the record.
         revision: Revision,
     },
-    /// The record before was exchanged, or the chain was cut and continued.
+    /// A record does not link to its predecessor. The predecessor was replaced, or the chain was
+    /// truncated and then continued.
     #[error("record {number} (revision {revision}) does not follow record {} : its link differs", number - 1)]
     Broken {
-        /// Which record.
+        /// Sequence number of the record whose link is wrong.
         number: u64,
-        /// Its entry.
+        /// Revision of the Raft log entry that produced the record.
         revision: Revision,
     },
 }
 
-/// Checks that `records` follow `anchor` without a gap or a change; returns the new end.
-/// `Anchor::default()` is the beginning of the chain.
+/// Verifies that `records` continue the chain from `anchor` without gaps or modifications, and
+/// returns the new end of the chain. Pass `AuditAnchor::default()` to start at the beginning.
 ///
 /// # Errors
-/// [`AuditFault`] names the first record that is wrong.
+/// [`AuditFault`] identifies the first invalid record.
 pub fn verify<'a>(
     records: impl IntoIterator<Item = &'a AuditRecord>,
     anchor: AuditAnchor,
@@ -170,12 +176,13 @@ pub fn verify<'a>(
     Ok(end)
 }
 
-/// Verifies a chain record by record, and goes on behind a gap.
+/// Verifies an audit chain one record at a time, and continues after gaps.
 ///
-/// Only the records behind the last gap are linked to the end. Those before it are linked to each other.
+/// Only the records after the last gap are proven to link to the end of the chain. Earlier records
+/// are only proven to link to their neighbours.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditChainVerifier {
-    /// The number that the chain must begin with. `None`: any.
+    /// The record number at which the chain must begin, or `None` to accept any.
     expected_first: Option<u64>,
     anchor: Option<AuditAnchor>,
     end: AuditAnchor,
@@ -183,15 +190,17 @@ pub struct AuditChainVerifier {
 }
 
 impl AuditChainVerifier {
-    /// A walk that expects record `from` first, or else any record.
+    /// Creates a verifier that expects record number `from` first. With `None`, the chain may begin
+    /// at any record.
     pub fn new(expected_first: Option<u64>) -> Self {
         Self { expected_first, ..Self::default() }
     }
 
-    /// Takes the next record.
+    /// Verifies the next record, and remembers the gap if record numbers were skipped.
     ///
     /// # Errors
-    /// [`AuditFault`] if the record was changed, does not follow its neighbour, or is out of order.
+    /// [`AuditFault`] if the record was modified, does not link to its predecessor, or is out of
+    /// order.
     pub fn add(&mut self, record: &AuditRecord) -> Result<(), AuditFault> {
         let number = record.number;
         let expected = match self.anchor {
@@ -202,7 +211,8 @@ impl AuditChainVerifier {
             self.gaps.push((expected, number - 1));
         }
         if self.anchor.is_none() || number > expected {
-            // Record 1 follows nothing: its link must be zeros, which is what the default says.
+            // Record 1 has no predecessor. Its link must be zeros, which the default position
+            // already holds.
             if number > 1 {
                 self.end = AuditAnchor { number: number - 1, hash: record.before };
             }
@@ -212,23 +222,24 @@ impl AuditChainVerifier {
         Ok(())
     }
 
-    /// The place that the records behind the last gap follow. `None` before the first record.
+    /// Returns the position from which the chain is unbroken up to its end, or `None` if no record
+    /// was added yet.
     pub fn anchor(&self) -> Option<AuditAnchor> {
         self.anchor
     }
 
-    /// The last record taken.
+    /// Returns the position of the last verified record.
     pub fn end(&self) -> AuditAnchor {
         self.end
     }
 
-    /// First and last number of each gap, oldest first.
+    /// Returns the first and last record number of each gap, oldest gap first.
     pub fn gaps(&self) -> &[(u64, u64)] {
         &self.gaps
     }
 
-    /// Forgets the missing records before `kept_from`, which a retention has deleted. Returns the number
-    /// behind the last of them, or 1 if there is none.
+    /// Stops reporting missing records below `kept_from`, because the retention policy deleted
+    /// them. Returns the number that follows the last such record, or 1 if there is none.
     pub fn ignore_gaps_before(&mut self, kept_from: u64) -> u64 {
         let mut behind = 1;
         for (first, last) in self.gaps.iter_mut().filter(|(first, _)| *first < kept_from) {
@@ -240,7 +251,8 @@ impl AuditChainVerifier {
     }
 }
 
-/// What a handler wants recorded; number and hashes come when the entry is known to stand.
+/// An audit record that a command handler has requested. It gets its sequence number and hashes
+/// when the log entry's result is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PendingAuditRecord {
     pub who: String,
@@ -250,7 +262,7 @@ pub(super) struct PendingAuditRecord {
     pub outcome: Reason,
 }
 
-/// The newest [`AUDIT_WINDOW`] records and the end of the chain.
+/// The newest [`AUDIT_WINDOW`] audit records and the head of their hash chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AuditLog {
     #[serde(serialize_with = "write_records", deserialize_with = "read_records")]
@@ -261,19 +273,20 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// The records still held, oldest first.
+    /// Returns the audit records that are still retained, oldest first.
     pub fn records(
         &self,
     ) -> impl DoubleEndedIterator<Item = &Arc<AuditRecord>> + ExactSizeIterator {
         self.records.iter()
     }
 
-    /// The end of the chain.
+    /// Returns the number and hash of the newest audit record.
     pub fn head(&self) -> AuditAnchor {
         self.head
     }
 
-    /// What the oldest record held follows; where [`verify`] of [`Self::records`] begins.
+    /// Returns the position just before the oldest retained record. Pass it to [`verify`] to check
+    /// [`Self::records`].
     pub fn anchor(&self) -> AuditAnchor {
         self.records.front().map_or(self.head, |first| AuditAnchor {
             number: first.number.saturating_sub(1),
@@ -281,7 +294,7 @@ impl AuditLog {
         })
     }
 
-    /// Appends; the oldest record leaves the window.
+    /// Appends a record, and drops the oldest record if more than `AUDIT_WINDOW` are retained.
     pub(super) fn push(
         &mut self,
         note: PendingAuditRecord,

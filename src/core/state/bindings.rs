@@ -1,7 +1,9 @@
-//! Bindings: the services and elections to which an identity is limited (S15).
+//! Bindings limit an identity to certain services and elections, as part of the access control rule
+//! (S15).
 //!
-//! The role says what an identity may do, and its binding says where. An identity without a binding has the
-//! rights of its role everywhere. `apply` checks each command, and the nodes check each read.
+//! An identity's role determines which actions it may perform, and its binding determines on which
+//! resources. An identity without a binding has the permissions of its role on all resources. The
+//! state machine checks every command, and the coordinator that serves a read checks that read.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -27,9 +29,11 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 
-/// The field of a rejection that a binding causes.
+/// The `field` value of a rejection caused by a resource outside the caller's binding.
 pub const BINDING_REJECTION_FIELD: &str = "binding";
-/// An admin changes bindings, an auditor needs the whole chain, and an agent's name already binds it.
+/// The roles that a binding can limit. Admins are excluded because they can change bindings,
+/// auditors because they need the whole audit chain, and agents because their name already limits
+/// them to one instance.
 const BINDABLE_ROLES: [AccessRole; 5] = [
     AccessRole::Router,
     AccessRole::Client,
@@ -38,16 +42,16 @@ const BINDABLE_ROLES: [AccessRole; 5] = [
     AccessRole::Approver,
 ];
 
-/// The resources of one identity. A binding without entries grants nothing.
+/// The services and elections that one identity may access. An empty binding allows none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Binding {
-    /// Names of services. A `*` at the end stands for any rest.
+    /// Names of the accessible services. A trailing `*` matches any suffix.
     #[n(0)]
     pub services: Vec<String>,
-    /// Each service with one of these tags.
+    /// Services that have any of these tags are accessible.
     #[n(1)]
     pub tags: Vec<String>,
-    /// Each election whose name begins with one of these.
+    /// Elections whose names begin with any of these prefixes are accessible.
     #[n(2)]
     pub elections: Vec<String>,
 }
@@ -75,19 +79,20 @@ impl Binding {
     }
 }
 
-/// The object of a request.
+/// The resource that a request wants to access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessTarget<'a> {
     /// All services or all elections at once.
     All,
-    /// A service, or a pair with both of its sites.
+    /// One service, or an active-active pair including both of its member services.
     Service(&'a str),
-    /// An election, or each election with this prefix.
+    /// One election, or all elections whose names have this prefix.
     Election(&'a str),
 }
 
 impl<'a> AccessTarget<'a> {
-    /// The resource that `name` means for this right. `None`: bindings do not limit the right.
+    /// Interprets `name` as the kind of resource to which the permission `verb` applies. An empty
+    /// name means all resources. Returns `None` if bindings do not limit this permission.
     pub fn for_permission(verb: Permission, name: &'a str) -> Option<Self> {
         use Permission as V;
         let named = match verb {
@@ -119,17 +124,19 @@ impl<'a> AccessTarget<'a> {
     }
 }
 
-/// The resources that one identity reaches.
+/// The services and elections that one identity may access, as determined by its binding.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessScope<'a> {
     rows: &'a Tables,
     principal: &'a Principal,
-    /// The identity or pattern of the binding, and the binding.
+    /// The binding that applies, with the identity or pattern under which it is stored. `None` if
+    /// the identity is unrestricted.
     binding: Option<(&'a String, &'a Binding)>,
 }
 
 impl Tables {
-    /// The binding of the identity itself counts, or else that of the longest pattern.
+    /// Looks up the resources that `by` may access. A binding for the exact identity takes
+    /// precedence; otherwise the longest matching pattern applies.
     pub(super) fn access_scope<'a>(&'a self, principal: &'a Principal) -> AccessScope<'a> {
         let all = self.bindings();
         let find = || {
@@ -149,15 +156,16 @@ impl Tables {
 }
 
 impl ReplicatedState {
-    /// The resources that `by` reaches.
+    /// Returns the services and elections that the identity `by` may access.
     pub fn access_scope<'a>(&'a self, by: &'a Principal) -> AccessScope<'a> {
         self.tables.access_scope(by)
     }
 
-    /// Why `by` may use this right on the resource `name`.
+    /// Checks whether `by` has the permission `verb` on the resource `name`, and returns an
+    /// explanation of why access is allowed.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Returns an explanation of why access is denied.
     pub fn explain_access(
         &self,
         by: &Principal,
@@ -198,10 +206,11 @@ impl ReplicatedState {
         Ok(reason!(may_because, parts = parts.collect::<Vec<_>>()))
     }
 
-    /// Why `by` may delete the service `name`.
+    /// Checks whether `by` may delete the service `name`, and returns an explanation of why that is
+    /// allowed.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Returns an explanation of why the deletion is denied.
     pub fn explain_delete_access(&self, by: &Principal, name: &str) -> Result<Reason, Reason> {
         let why = self.explain_access(by, Permission::ServicesWrite, name)?;
         let checked = self.access_scope(by).check(AccessTarget::Service(name)).and_then(|()| {
@@ -215,7 +224,7 @@ impl ReplicatedState {
 }
 
 impl AccessScope<'_> {
-    /// Whether the identity reaches `resource`.
+    /// Returns true if the identity may access `resource`.
     pub fn covers(&self, resource: AccessTarget<'_>) -> bool {
         let Some((_, binding)) = self.binding else { return true };
         let service = |name: &str| {
@@ -228,7 +237,8 @@ impl AccessScope<'_> {
                     && binding.elections.iter().any(String::is_empty)
             }
             AccessTarget::Election(name) => binding.elections.iter().any(|it| name.starts_with(it)),
-            // The routes of a partition have the name `PAIR/PARTITION`.
+            // The name can also be `PAIR/PARTITION`, which identifies the routes of one partition
+            // of an active-active pair.
             AccessTarget::Service(name) => match self.pair_members(name) {
                 Some(sites) => sites.iter().all(|site| service(site.as_str())),
                 None => service(name),
@@ -244,15 +254,15 @@ impl AccessScope<'_> {
         names.find_map(|name| self.rows.pairs().get(name)).map(|pair| &pair.spec.sites)
     }
 
-    /// Whether the identity reaches this service or pair.
+    /// Returns true if the identity may access this service or active-active pair.
     pub fn covers_service(&self, service: &ServiceName) -> bool {
         self.covers(AccessTarget::Service(service.as_str()))
     }
 
-    /// Checks that the identity reaches `resource`.
+    /// Checks that the identity may access `resource`.
     ///
     /// # Errors
-    /// A rejection with the field [`NOT_BOUND`].
+    /// Returns a rejection whose field is [`BINDING_REJECTION_FIELD`].
     pub fn check(&self, resource: AccessTarget<'_>) -> Result<(), Rejection> {
         if self.covers(resource) { Ok(()) } else { Err(self.rejection(resource.describe())) }
     }
@@ -268,19 +278,20 @@ impl AccessScope<'_> {
         invalid(BINDING_REJECTION_FIELD, self.denial_reason(resource), reason!(fix_ask_for_binding))
     }
 
-    /// Checks each resource that `command` touches.
+    /// Checks that the identity may access every resource that `command` affects.
     ///
     /// # Errors
-    /// As [`Self::check`].
+    /// Returns a rejection whose field is [`BINDING_REJECTION_FIELD`].
     pub fn check_command(&self, command: &StateCommand) -> Result<(), Rejection> {
         let Some((_, binding)) = self.binding else { return Ok(()) };
         let service = |name: &ServiceName| self.check(AccessTarget::Service(name.as_str()));
-        // The handler refuses an id that names nothing.
+        // An unknown drill id passes here, because the command's handler rejects it.
         let drill = |id: &Revision| {
             self.rows.drills().get(id).map_or(Ok(()), |row| service(&row.plan.service))
         };
         match command {
-            // A leader whose binding has changed can still step down.
+            // Always allow resigning, so that an election leader can step down even after its
+            // binding has changed.
             StateCommand::Election(
                 _,
                 ElectionCommand::Resign { .. } | ElectionCommand::ResignEpoch { .. },
@@ -302,7 +313,8 @@ impl AccessScope<'_> {
                 _ => service(name),
             },
             StateCommand::Cutover(name, change) => match &**change {
-                // The restore would hand the rows of `of` to the other service.
+                // The restore copies the data of service `of` into another service, so the caller
+                // needs access to both.
                 CutoverChange::Begin { goal: CutoverGoal::Restore { of, .. }, .. }
                 | CutoverChange::BeginFrom { goal: CutoverGoal::Restore { of, .. }, .. } => {
                     [name, of].into_iter().try_for_each(service)
@@ -338,7 +350,8 @@ impl AccessScope<'_> {
         }
     }
 
-    /// A selector takes the services that match each of its parts, so one part within the binding is enough.
+    /// Checks that a window's selector matches only services within the binding. A service must
+    /// match every part of a selector, so it is enough that one part stays within the binding.
     fn check_selector(
         &self,
         binding: &Binding,
@@ -371,7 +384,7 @@ fn check_identity(identity: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Refuses an entry that could match nothing.
+/// Rejects a binding that has too many entries, or an entry that could never match a valid name.
 fn check_binding(binding: &Binding) -> Result<(), Rejection> {
     let Binding { services, tags, elections } = binding;
     if services.len() + tags.len() + elections.len() > MAX_SELECTOR_NAMES {
@@ -380,7 +393,7 @@ fn check_binding(binding: &Binding) -> Result<(), Rejection> {
             limit: MAX_SELECTOR_NAMES as u64,
         });
     }
-    // A prefix is good if a name can begin with it.
+    // A prefix is valid if appending a letter produces a valid name.
     let is_service = |it: &str| {
         ServiceName::parse(
             &it.strip_suffix('*').map_or_else(|| it.to_owned(), |it| format!("{it}a")),

@@ -1,15 +1,17 @@
-//! The encoding of commands, rows and replies from [`NUMBERED_LEVEL`] on: CBOR, with a number for each field
-//! and each variant (docs/adr/0032).
+//! The encoding of commands, rows and replies from [`CBOR_ENCODING_LEVEL`] on: CBOR with a number
+//! for each field and each enum variant (docs/adr/0032).
 //!
-//! The encoding is canonical, so the hash can take it. Integers have their shortest form, maps and sets are
-//! ordered, and absent fields at the end are left out. A release that adds an optional field therefore writes
-//! the same bytes as the release before, until the field has a value.
+//! The encoding is canonical, so the rolling hash can be computed over it. Integers use their
+//! shortest form, maps and sets are sorted, and absent trailing fields are omitted. A release that
+//! adds an optional field therefore writes the same bytes as the previous release until that field
+//! has a value.
 
 use minicbor::{Decode, Decoder, Encode};
 
 use super::version::CBOR_ENCODING_LEVEL;
 
-/// Whether a cluster at this level, or an entry of this version, uses the encoding.
+/// Returns true if a cluster at this feature level, or a log entry of this version, uses the CBOR
+/// encoding.
 pub(crate) const fn is_used_at(level: u32) -> bool {
     level >= CBOR_ENCODING_LEVEL
 }
@@ -24,7 +26,8 @@ pub(crate) fn encode<T: Encode<()>>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// The value, and the number of bytes that are left over.
+/// Decodes a value, and returns it together with the number of trailing bytes that were not
+/// consumed.
 pub(crate) fn decode<'b, T: Decode<'b, ()>>(
     bytes: &'b [u8],
 ) -> Result<(T, usize), minicbor::decode::Error> {

@@ -1,8 +1,11 @@
-//! Changes of a declaration that need approvers (protocol.md H5).
+//! Requires approval for dangerous changes to a service's declaration: the guarded declaration
+//! change rule (H5).
 //!
-//! A service that asks two people before a loss would be no safer if one person could widen its loss bound,
-//! or log in as a superuser. So approvers allow such a change first, and an operator applies it then. An
-//! allowance is for exactly what they have seen, and ends with the next change of the service.
+//! A service is *guarded* if its policy requires more than the vote of any single approver.
+//! Requiring two approvers for data loss would be pointless if one operator could raise the loss
+//! bound, or change the settings to log in as a superuser. Approvers therefore approve such a
+//! change first, and an operator applies it afterwards. The approval covers exactly the values that
+//! the approvers saw, and ends with the next change of the service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,43 +35,45 @@ use crate::spec::{
 };
 use crate::time::WallMs;
 
-/// A yes to a change is not kept for a later emergency: it counts for a day.
+/// How long the approval of a declaration change is valid: one day, so that it cannot be saved for
+/// a later emergency.
 const APPROVAL_VALIDITY_MS: u64 = 86_400_000;
 
-/// A change that approvers have seen.
+/// A proposed change to a service's declaration, together with the approvals that it has received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ChangeApproval {
-    /// The policy.
+    /// The proposed policy.
     #[n(0)]
     pub policy: Policy,
-    /// The people who allowed it, and when.
+    /// The name of each approver and the time of the approval. Used only below feature level 18.
     #[n(1)]
     #[serde(rename = "people")]
     pub legacy_approvers: BTreeMap<String, WallMs>,
-    /// The approval request, from feature level 18 on. `people` is empty then.
+    /// The approval request and its votes. From feature level 18 on, it replaces the plain map of
+    /// approver names, which is then empty.
     #[serde(skip)]
     #[n(2)]
     pub approval: Option<Box<Approval>>,
-    /// The rest of the declaration, if that needs approvers too.
+    /// The proposed instances and settings, or `None` if only the policy needs approval.
     #[serde(skip)]
     #[n(3)]
     pub servers: Option<Box<ProposedServers>>,
 }
 
-/// The instances of a declaration, and their settings.
+/// The instances and database settings of a proposed declaration.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ProposedServers {
-    /// The instances.
+    /// The instances that the declaration lists.
     #[n(0)]
     pub instances: Vec<InstanceSpec>,
-    /// Their settings.
+    /// The database settings of those instances.
     #[n(1)]
     pub settings: ServiceSettings,
 }
 
-/// What needs approvers in one change.
+/// The parts of a declaration change that need approval.
 struct GuardedChanges {
-    /// The weaker keys of the policy, without `policy.`.
+    /// The policy keys that the change weakens, without the `policy.` prefix.
     weakened_policy_keys: Vec<&'static str>,
     other_changes: Vec<KeyChange>,
     servers: Option<Box<ProposedServers>>,
@@ -113,7 +118,7 @@ impl ChangeApproval {
         }
     }
 
-    /// The approvers whose yes counts now.
+    /// Returns the names of the approvers whose approval is still valid at `now`.
     fn valid_approvers(&self, rules: &ApprovalPolicy, now: WallMs) -> Vec<&String> {
         let Some(approval_request) = &self.approval else {
             return self
@@ -130,7 +135,8 @@ impl ChangeApproval {
     }
 }
 
-/// A request without votes. It names the new values, because an approver may not have the file.
+/// Builds an approval request that has no votes yet. The request lists the new values, because an
+/// approver may not have the declaration file.
 pub(super) fn new_request(
     name: &ServiceName,
     (in_force, new): (&Policy, &Policy),
@@ -158,7 +164,9 @@ pub(super) fn new_request(
     }
 }
 
-/// A new request. A service has one at most, so it replaces one whose yeses still count, and says so.
+/// Builds a new approval request that replaces the service's previous one, because a service has at
+/// most one. If the previous request still had valid approvals, the audit log records its
+/// withdrawal.
 fn replace_request(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -179,8 +187,9 @@ fn replace_request(
     approval_request
 }
 
-/// Counts a vote. The operator who applies the policy is not known yet, and `two_person` may discount that
-/// yes. So a request that is granted takes further ones.
+/// Adds a vote to the request. An already approved request accepts further votes, because the
+/// operator who will apply the change is not known yet, and `two_person` ignores that operator's
+/// own vote.
 fn add_vote(
     tx: &Transaction<'_>,
     approval_request: &mut Approval,
@@ -195,14 +204,15 @@ fn add_vote(
         ballot::add_vote(tx, approval_request, (rules, ("", "policy")), vote_kind, reason)?;
     let terms = approval_request.terms.get_or_insert_default();
     terms.expires_at = expires_at;
-    // The first yes is the request itself.
+    // The first approval created the request, so withdrawing the last remaining vote ends the
+    // request.
     if vote_kind == VoteChoice::Withdraw && terms.votes.is_empty() {
         (terms.withdrawn, terms.expires_at) = (reason!(yes_withdrawn), Some(tx.proposed_at));
     }
     Ok(outcome)
 }
 
-/// A vote on the request of a service.
+/// Handles an approver's vote on the pending declaration change of a service.
 pub(super) fn vote(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -231,10 +241,11 @@ pub(super) fn vote(
 }
 
 impl ReplicatedState {
-    /// Whether enough approvers have allowed what `spec` weakens, if `by` applies it at `now`.
+    /// Checks that enough approvers have approved the guarded changes in `spec`, assuming that `by`
+    /// applies it at `now`.
     ///
     /// # Errors
-    /// The rejection that its entry would get.
+    /// Returns the rejection that applying the declaration would produce.
     pub fn check_change_approved(
         &self,
         by: &Principal,
@@ -252,7 +263,8 @@ impl ReplicatedState {
         )
     }
 
-    /// The keys of this declaration that need approvers, if the service is guarded.
+    /// Returns the keys that this declaration changes and that need approval if the service's
+    /// policy requires approvers.
     pub fn guarded_keys(
         &self,
         spec: &ServiceSpec,
@@ -278,7 +290,8 @@ fn guarded_changes(
     )
 }
 
-/// Without `settings`, the approver allows the declaration with the stored ones.
+/// Records the caller's approval of a proposed declaration. If `settings` is `None`, the approval
+/// covers the declaration with the currently stored settings.
 pub(super) fn approve_change(
     tx: &mut Transaction<'_>,
     spec: ServiceSpec,
@@ -313,7 +326,8 @@ pub(super) fn approve_change(
         .filter(|row| guarded.matches_approval(row, &policy));
     let (rules, by) = (&old.spec.policy.approvals, &tx.principal.name);
     let row = if tx.feature_level() >= APPROVALS_LEVEL {
-        // A request that holds only this person's yes begins anew, and counts for a whole day again.
+        // If the caller is the only approver so far, start a new request, which is valid for a full
+        // day again.
         let joined = known.filter(|row| {
             row.valid_approvers(rules, tx.proposed_at).iter().any(|name| *name != by)
         });
@@ -381,7 +395,8 @@ pub(super) fn check_approvals(
     })
 }
 
-/// A service that is deleted could be declared again with any policy.
+/// Rejects the deletion of a service whose policy requires approvers. Otherwise an operator could
+/// delete the service and declare it again with a weaker policy.
 pub(super) fn check_deletable(spec: &ServiceSpec) -> Result<(), Rejection> {
     if !spec.policy.approvals.is_guarded() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! The cluster row: the cluster's name and incarnation, the timing that it promises, and the nodes
-//! that it has seen start.
+//! The cluster row and its command handlers. The row holds the cluster's name, incarnation, timing
+//! profile, feature level and membership, and the most recent start of each coordinator.
 //!
-//! The feature level and the incarnation only rise. Node ids are never given twice (I9), not even
-//! to a node whose row was removed.
+//! The feature level and the incarnation only increase. Under the unique coordinator id rule (I9),
+//! an id is never assigned twice, not even after its coordinator was removed.
 
 use std::collections::BTreeMap;
 
@@ -26,59 +26,63 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::timing::{Timing, TimingError};
 
-/// Everything replicated about the cluster itself.
+/// The replicated settings and membership of the coordinator cluster itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ClusterRow {
-    /// What people call it; empty until `Bootstrap`.
+    /// The cluster's display name. Empty until `Bootstrap` is applied.
     #[n(0)]
     pub name: String,
-    /// Which life it is in; the counter is 0 until `Bootstrap`.
+    /// The current incarnation, which changes with each restore or recovery of the coordinators.
+    /// Its counter is 0 until `Bootstrap` is applied.
     #[n(1)]
     pub incarnation: Incarnation,
-    /// What C6 judges ttls by.
+    /// The Raft and network timing against which the lease timing budget rule (C6) validates TTLs.
     #[n(2)]
     pub timing: Timing,
-    /// Level whose entries every member can read (see [`super::version`]).
+    /// The highest feature level whose log entries every coordinator can read (see
+    /// [`super::version`]).
     #[n(3)]
     pub feature_level: u32,
-    /// The newest start each node reported.
+    /// The most recent process start that each coordinator has reported.
     #[n(4)]
     pub boots: BTreeMap<NodeId, NodeBoot>,
-    /// Highest node id ever allocated, recorded or made a member.
+    /// The highest coordinator id that was ever allocated, reported a start, or became a member.
     #[n(5)]
     pub highest_node: NodeId,
-    /// Voters of the newest membership entry.
+    /// The voting coordinators, according to the newest Raft membership entry.
     #[n(6)]
     pub voters: Vec<NodeId>,
-    /// Learners of the newest membership entry.
+    /// The non-voting coordinators, according to the newest Raft membership entry.
     #[n(7)]
     pub learners: Vec<NodeId>,
-    /// Revision of `Bootstrap`; 0 until then.
+    /// Revision of the `Bootstrap` entry, or 0 before the cluster is bootstrapped.
     #[n(8)]
     pub created: Revision,
     /// Revision of the last change of this row.
     #[n(9)]
     pub changed: Revision,
-    /// In a new life: nothing is granted until the leader has waited for leases with a ttl of so many
-    /// milliseconds, which holders of the life before may still believe in (S5). 0: nothing is held
-    /// back.
+    /// While this is not 0, nothing is granted until the Raft leader has waited for leases with
+    /// this TTL (in milliseconds) to expire. It is set when a new incarnation begins. Otherwise a
+    /// holder from the previous incarnation could still rely on its lease, which would violate the
+    /// lease exclusivity rule (S5).
     #[n(10)]
     pub grants_held_ms: u64,
 }
 
-/// One node's newest start (protocol.md B).
+/// The most recent process start of one coordinator. It is used to detect a replaced or rolled-back
+/// disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct NodeBoot {
-    /// Random id of its data directory.
+    /// Random id of the coordinator's data directory.
     #[n(0)]
     pub disk: u64,
-    /// Boot counter, fsynced, one more at each start.
+    /// Boot counter, which the coordinator increments and fsyncs at each start.
     #[n(1)]
     pub boot: u64,
-    /// Which process.
+    /// Random value that identifies this run of the coordinator process.
     #[n(2)]
     pub nonce: Nonce,
-    /// When it was recorded.
+    /// Revision of the log entry that recorded this start.
     #[n(3)]
     pub recorded: Revision,
 }
@@ -102,7 +106,7 @@ impl Default for ClusterRow {
 }
 
 impl ClusterRow {
-    /// Whether `Bootstrap` was applied.
+    /// Returns true once the `Bootstrap` command has been applied.
     pub fn is_bootstrapped(&self) -> bool {
         self.created != Revision(0)
     }
@@ -118,7 +122,8 @@ pub(super) fn bootstrap(
     check_timing(&timing)?;
     let row = tx.tables().cluster().clone();
     if row.is_bootstrapped() {
-        // The first leader may have died before it heard that it had succeeded.
+        // Accept a repeat, because the first Raft leader may have crashed before it learned that
+        // its bootstrap succeeded.
         if row.incarnation == incarnation && row.name == name {
             return Ok(Reply::Done { revision: row.created });
         }
@@ -135,14 +140,16 @@ pub(super) fn bootstrap(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// A new life (protocol.md B, G). What was promised in the old one is void: sessions, leases, queue
-/// places, partition owners; services are unadopted. Epochs stay: they may never go back.
+/// Begins a new cluster incarnation after a restore or recovery of the coordinators. This voids all
+/// sessions, leases, election queues and partition ownerships, and marks every service as not yet
+/// adopted. Epochs are kept, because they must never decrease.
 ///
-/// Boots are forgotten too: node ids and disks of the cluster that was backed up say nothing about
-/// the nodes that now begin, and would bar a new node with an old id from voting for ever.
+/// The recorded coordinator starts are cleared too. They describe the disks of the cluster that was
+/// backed up, and would permanently prevent a new coordinator with an old id from voting.
 ///
-/// One audit record tells of all leaderships that end: a hundred thousand would push everything
-/// else out of the window, and say no more.
+/// A single audit record summarizes all election leaderships that end. A hundred thousand separate
+/// records would add no information, and would push everything else out of the retained audit
+/// window.
 pub(super) fn begin_incarnation(
     tx: &mut Transaction<'_>,
     incarnation: Incarnation,
@@ -160,7 +167,8 @@ pub(super) fn begin_incarnation(
     if row.incarnation == incarnation {
         return Ok(Reply::Done { revision: row.changed });
     }
-    // An equal counter with another id is another cluster's restore of the same backup.
+    // Reject an equal counter too: with a different id, it belongs to another cluster's restore of
+    // the same backup.
     if incarnation.counter <= row.incarnation.counter {
         return Err(Rejection::IncarnationStale { have: row.incarnation, got: incarnation });
     }
@@ -183,15 +191,17 @@ pub(super) fn begin_incarnation(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// For how long a ttl a new life that follows this state waits before it grants anything.
+/// Returns the TTL in milliseconds that a new incarnation, starting from this state, must wait out
+/// before it grants anything.
 pub(super) fn restore_grant_delay_ms(tables: &Tables) -> u64 {
     let ttls = tables.sessions().values().map(|session| session.ttl_ms);
-    // A life that begins while the one before it waits owes that wait as well.
+    // If the previous incarnation is itself still waiting for old leases, the new one inherits that
+    // wait.
     ttls.max().unwrap_or(0).max(tables.cluster().grants_held_ms).max(MIN_INCARNATION_WAIT_MS)
 }
 
-/// No holder of the incarnation before can still believe in a lease: free elections are granted to
-/// the next in their queues.
+/// Ends the grant delay of a new incarnation, once all leases of the previous incarnation must have
+/// expired. Each election without a leader is granted to its next candidate.
 pub(super) fn resume_grants(
     tx: &mut Transaction<'_>,
     incarnation: Incarnation,
@@ -205,7 +215,8 @@ pub(super) fn resume_grants(
         return Ok(Reply::Unchanged { revision: row.changed });
     }
     if !election::grant_vacant_elections(tx) {
-        // The leader proposes the rest as long as the row says that grants are held back.
+        // More elections remain than fit in one entry. The Raft leader repeats this command while
+        // the grant delay is still set.
         return Ok(Reply::Done { revision: tx.revision });
     }
     let (name, changed) = (row.name.clone(), tx.revision);
@@ -268,7 +279,8 @@ fn mark_services_unadopted(tx: &mut Transaction<'_>) {
     }
 }
 
-/// Changes the profile; what is leased or declared already must still satisfy C6.
+/// Changes the cluster's timing profile. The change is rejected if an open session or a declared
+/// service would then violate the lease timing budget rule (C6).
 pub(super) fn set_timing(tx: &mut Transaction<'_>, timing: Timing) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
     check_timing(&timing)?;
@@ -310,7 +322,9 @@ pub(super) fn set_timing(tx: &mut Transaction<'_>, timing: Timing) -> Result<Rep
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Raises the level. Whether this binary can read it is not asked here (see [`super::version`]).
+/// Raises the cluster's feature level. This deliberately does not check whether the running binary
+/// supports the new level, because every binary must apply the entry identically (see
+/// [`super::version`]).
 pub(super) fn raise_feature_level(tx: &mut Transaction<'_>, to: u32) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
     let row = tx.tables().cluster().clone();
@@ -331,8 +345,9 @@ pub(super) fn raise_feature_level(tx: &mut Transaction<'_>, to: u32) -> Result<R
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Records a node's start. A disk that is not the recorded one, or is older than recorded, may have
-/// forgotten a vote or an acknowledged entry: its node may not vote (protocol.md B).
+/// Records a coordinator's process start. The start is rejected if the disk id has changed or the
+/// boot counter has not increased. Such a disk may have lost a Raft vote or an acknowledged entry,
+/// so its coordinator must not vote.
 pub(super) fn record_boot(
     tx: &mut Transaction<'_>,
     node: NodeId,
@@ -361,7 +376,8 @@ pub(super) fn record_boot(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Allocates a node id: the revision, unless a node of the first hours has a higher one already.
+/// Allocates a coordinator id. The id is the entry's revision, or the highest id so far plus one if
+/// that is larger, as can happen in a new cluster with a short log.
 pub(super) fn allocate_node_id(tx: &mut Transaction<'_>, label: &str) -> Result<Reply, Rejection> {
     check_text_length("label", label, MAX_TEXT_BYTES)?;
     let mut row = tx.tables().cluster().clone();
@@ -373,7 +389,7 @@ pub(super) fn allocate_node_id(tx: &mut Transaction<'_>, label: &str) -> Result<
     Ok(Reply::NodeAllocated { node, revision: tx.revision })
 }
 
-/// Takes over a membership that consensus has committed.
+/// Stores the voters and learners of a membership change that Raft has committed.
 pub(super) fn set_members(tx: &mut Transaction<'_>, voters: Vec<NodeId>, learners: Vec<NodeId>) {
     let mut row = tx.tables().cluster().clone();
     if row.voters == voters && row.learners == learners {

@@ -1,4 +1,8 @@
-//! The change of a declaration: a service together with the settings of its servers.
+//! Validates and stores a service's declaration: its spec together with the settings of its
+//! database servers.
+//!
+//! The same validation serves both the real command and a dry run. Applying an unchanged
+//! declaration writes nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,11 +23,13 @@ use crate::reply::{Rejection, Reply};
 use crate::spec::{KeyChange, Placement, ServiceDeclaration, ServiceSettings, ServiceSpec};
 use crate::time::WallMs;
 
-/// The audit chain keeps the beginning of a value, and takes further records for further keys.
+/// Maximum number of bytes of a changed value that an audit record shows. Longer values are
+/// truncated.
 const MAX_AUDITED_VALUE_BYTES: usize = MAX_TEXT_BYTES / 4;
+/// Maximum number of changed keys in one audit record. Further keys go into additional records.
 const KEYS_PER_AUDIT_RECORD: usize = 8;
 
-/// What a declaration would change.
+/// A declaration that has passed validation, together with the stored values that it would replace.
 struct ValidatedDeclaration {
     old_service: Option<Arc<DeclaredService>>,
     stored_settings: ServiceSettings,
@@ -32,11 +38,11 @@ struct ValidatedDeclaration {
 }
 
 impl ReplicatedState {
-    /// Whether the declaration would change anything, by the checks of its entry. Without `settings`, the
-    /// stored ones stay.
+    /// Validates a declaration without applying it, and returns true if it would change anything.
+    /// If `settings` is `None`, the stored settings are kept.
     ///
     /// # Errors
-    /// The rejection that its entry would get.
+    /// Returns the rejection that applying the declaration would produce.
     pub fn dry_run_declaration(
         &self,
         (by, now): (&Principal, WallMs),
@@ -110,8 +116,8 @@ fn validate_declaration(
     Ok(ValidatedDeclaration { old_service, stored_settings, settings, changes_spec })
 }
 
-/// Declares or changes a service. Declaring the same again changes nothing, not even the revision,
-/// so that `services apply` can be run from a timer.
+/// Creates or changes a service. Repeating the same declaration changes nothing, not even the
+/// service's revision, so that `services apply` can be run from a timer.
 pub(super) fn put(
     tx: &mut Transaction<'_>,
     spec: ServiceSpec,
@@ -170,7 +176,8 @@ pub(super) fn put(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Writes the service's row at this revision, and the rows that follow from a changed `spec`.
+/// Writes the service's row at the current revision. If `spec` has changed, this also updates the
+/// rows that depend on it.
 fn write_service(
     tx: &mut Transaction<'_>,
     old: Option<&DeclaredService>,
@@ -199,7 +206,7 @@ fn write_service(
     tx.set_service(&name, Some(row));
 }
 
-/// A change for people, with at most `most` bytes of each value.
+/// Describes the change of one key for operators, truncating each value to `most` bytes.
 pub(super) fn describe_key_change(change: &KeyChange, most: usize) -> Reason {
     let KeyChange { key, from, to, hides, .. } = change;
     let [from, to] = [from, to].map(|value| {
@@ -214,7 +221,8 @@ pub(super) fn describe_key_change(change: &KeyChange, most: usize) -> Reason {
     if *hides { reason!(key_hides, change) } else { change }
 }
 
-/// Where data may be is decided by an admin: people who declare services may only narrow it.
+/// Rejects a change that allows a service's data in additional regions, unless the caller is an
+/// admin. Other roles may only narrow the allowed regions.
 pub(super) fn check_regions(
     by: &Principal,
     was: &Placement,
@@ -232,7 +240,8 @@ pub(super) fn check_regions(
     })
 }
 
-/// What is owned may not be dropped: the owner would go on under an epoch that clients cannot see.
+/// Rejects a declaration that removes an owned partition or the instance that owns one. Otherwise
+/// the owner would keep writing under an epoch that clients can no longer see.
 fn check_partition_owners(rows: &Tables, spec: &ServiceSpec) -> Result<(), Rejection> {
     let instances: BTreeSet<_> = spec.instances.iter().map(|instance| &instance.name).collect();
     let partitions: BTreeSet<_> = spec.partitions.iter().collect();

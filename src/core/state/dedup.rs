@@ -1,11 +1,14 @@
-//! Client lanes: what each lane's last command was answered with, so that a command sent again is
-//! answered again and not run again.
+//! Deduplicates retried commands. Each client id has an idempotency slot with the serial number and
+//! reply of its last command, so a retry gets the stored reply instead of running again.
 //!
-//! When there are too many, one lane is forgotten: of the principal with the most lanes, the one
-//! idle longest. A retry that comes after that runs anew. So a principal that opens lanes without
-//! end forgets its own. If all principals have few lanes, one is forgotten only after tens of
-//! thousands of others were used. Every command but a campaign is harmless twice or guarded by a
-//! compare-and-set.
+//! When the number of slots reaches its limit, the principal with the most slots loses its least
+//! recently used one. A principal that keeps creating client ids therefore evicts only its own
+//! slots. If every principal has few slots, a slot is evicted only after tens of thousands of
+//! others have been used.
+//!
+//! A retry that arrives after its slot was evicted runs again. Most commands are idempotent or
+//! protected by a compare-and-set. Exceptions include campaigning in an election, opening a session
+//! and adding a window.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +23,7 @@ use crate::limits::MAX_IDEMPOTENCY_SLOTS;
 use crate::reason;
 use crate::reply::{Rejection, Reply};
 
-/// One lane.
+/// The last command of one client: its serial number, its reply, and the revision at which it ran.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 struct IdempotencySlot {
     #[n(0)]
@@ -33,7 +36,7 @@ struct IdempotencySlot {
     used: Revision,
 }
 
-/// All lanes.
+/// The last reply to each client, stored so that a retried command is not run twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub(super) struct ReplyCache {
     #[n(0)]
@@ -43,18 +46,21 @@ pub(super) struct ReplyCache {
     by_owner: EvictionIndex,
 }
 
-/// Which lane to forget first. Derived.
+/// An index that selects which idempotency slot to evict next. It is derived from the slots and is
+/// not stored in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct EvictionIndex {
-    /// Each principal's lanes by last use; one entry uses at most one lane, so revisions are unique.
+    /// Each principal's client ids, keyed by the revision of their last use. Revisions are unique
+    /// here, because a log entry uses at most one slot.
     slots: BTreeMap<Principal, BTreeMap<Revision, ClientId>>,
-    /// The last entry is the principal with the most lanes; of several, the one with the lane idle
-    /// longest.
+    /// Principals in eviction order. The last element is the principal with the most slots; on a
+    /// tie, it is the principal whose oldest slot has been idle longest.
     eviction_order: BTreeSet<(usize, Reverse<Revision>, Principal)>,
 }
 
 impl EvictionIndex {
-    /// Lets `change` at the lanes of one principal and keeps the order.
+    /// Applies `change` to the slots of one principal, and updates that principal's position in the
+    /// eviction order.
     fn update_owner<T>(
         &mut self,
         owner: &Principal,
@@ -80,21 +86,22 @@ impl EvictionIndex {
         out
     }
 
-    /// Takes out the lane to forget.
+    /// Removes the next slot to evict from this index, and returns its client id.
     fn pop_eviction_candidate(&mut self) -> Option<ClientId> {
         let owner = self.eviction_order.last()?.2.clone();
         self.update_owner(&owner, BTreeMap::pop_first).map(|(_, idle)| idle)
     }
 }
 
-/// What the lane says about a request.
+/// The result of checking whether a request is a retry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DedupDecision {
-    /// It is new: run it, then [`Lanes::keep`].
+    /// The request is new. Run it, then store its reply with [`ReplyCache::store_reply`].
     Run,
-    /// It was run: this was the reply.
+    /// The request has already run. Return this stored reply.
     Again(Reply),
-    /// It may not run, and the lane stays as it is.
+    /// The request is outdated, or its client id belongs to another principal. The stored reply
+    /// stays unchanged.
     Refused(Rejection),
 }
 
@@ -117,7 +124,7 @@ impl ReplyCache {
         }
     }
 
-    /// Remembers a reply.
+    /// Stores the reply to a request, and evicts another client's slot if the cache is full.
     pub fn store_reply(
         &mut self,
         request: IdempotencyKey,
@@ -146,12 +153,12 @@ impl ReplyCache {
         }
     }
 
-    /// How many lanes are remembered.
+    /// Returns the number of clients that have a stored reply.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Makes the derived part anew, after a snapshot was read.
+    /// Rebuilds the eviction index after a snapshot was loaded.
     pub fn rebuild_index(&mut self) {
         let mut by_owner = EvictionIndex::default();
         for (client, slot) in &self.rows {
@@ -166,8 +173,9 @@ impl ReplyCache {
     }
 }
 
-/// Whether a command's reply is worth remembering. Batches of the leader name what they saw, so
-/// running them twice is harmless, and their replies are large.
+/// Returns true if the command's reply should be stored for retries. Batches of renewals, expiries
+/// and refusal records are excluded, because repeating them does no harm to the state and their
+/// replies can be large.
 pub(super) fn is_reply_cached(command: &StateCommand) -> bool {
     !matches!(
         command,

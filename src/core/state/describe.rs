@@ -1,4 +1,5 @@
-//! What commands are called in the audit chain, and the checks of plain fields they share.
+//! Small functions that the command handlers share. They name a command's resource for the audit
+//! log, build common rejections, and validate or truncate text fields.
 
 use crate::command::{
     ClusterCommand, EntryScope, Expect, ServiceCommand, SessionCommand, StateCommand,
@@ -9,7 +10,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::Rejection;
 
-/// What an attempt was about.
+/// Returns the name of the resource that `command` affects, for the audit log.
 pub(super) fn resource_name(command: &StateCommand) -> String {
     match command {
         StateCommand::Service(service, ServiceCommand::AssignPartition { partition, .. }) => {
@@ -29,7 +30,7 @@ pub(super) fn resource_name(command: &StateCommand) -> String {
     }
 }
 
-/// A scope for people.
+/// Returns the display name of a command's scope, for the audit log.
 pub(super) fn scope_name(scope: &EntryScope) -> String {
     match scope {
         EntryScope::Cluster => "cluster".to_owned(),
@@ -39,7 +40,7 @@ pub(super) fn scope_name(scope: &EntryScope) -> String {
     }
 }
 
-/// `text`, cut at a character so that it has at most `most` bytes.
+/// Truncates `text` to at most `most` bytes, at a character boundary.
 pub(crate) fn truncate_text(text: &str, max_bytes: usize) -> &str {
     if text.len() <= max_bytes {
         return text;
@@ -51,7 +52,7 @@ pub(crate) fn truncate_text(text: &str, max_bytes: usize) -> &str {
     &text[..end]
 }
 
-/// A field that is wrong.
+/// Builds the rejection for an invalid field, with the problem and a suggested fix.
 pub(super) fn invalid(
     field: &str,
     problem: impl Into<Reason>,
@@ -60,12 +61,12 @@ pub(super) fn invalid(
     Rejection::Invalid { field: field.to_owned(), problem: problem.into(), fix: fix.into() }
 }
 
-/// A row that is not there.
+/// Builds the rejection for a resource that does not exist.
 pub(super) fn not_found(what: &str, name: impl ToString) -> Rejection {
     Rejection::NotFound { what: what.to_owned(), name: name.to_string() }
 }
 
-/// Refuses text that is too long to be kept in every replica.
+/// Rejects text that is longer than `most` bytes, because every coordinator would have to store it.
 pub(super) fn check_text_length(
     field: &str,
     text: &str,
@@ -81,7 +82,7 @@ pub(super) fn check_text_length(
     })
 }
 
-/// Each part of a locality is a short text.
+/// Rejects a locality whose region, zone or host name is too long.
 pub(super) fn check_locality(field: &str, locality: &Locality) -> Result<(), Rejection> {
     let Locality { region, zone, host } = locality;
     for (part, text) in [("region", region), ("zone", zone), ("host", host)] {
@@ -90,7 +91,8 @@ pub(super) fn check_locality(field: &str, locality: &Locality) -> Result<(), Rej
     Ok(())
 }
 
-/// Compare-and-set: whether the row, last changed at `found`, is as the command expects it.
+/// Checks a command's compare-and-set condition. `found` is the revision of the row's last change,
+/// or `None` if the row does not exist.
 pub(super) fn check_expected_revision(
     what: &str,
     name: &str,
@@ -109,13 +111,14 @@ pub(super) fn check_expected_revision(
     }
 }
 
-/// A reason whose recorded sentence has more than `most` bytes is kept as the beginning of that sentence.
+/// Returns `reason` unchanged if its recorded sentence fits in `most` bytes, and otherwise the
+/// truncated sentence as plain text.
 pub(super) fn truncate_reason(reason: Reason, max_bytes: usize) -> Reason {
     let text = reason.recorded();
     if text.len() > max_bytes { truncate_text(&text, max_bytes).into() } else { reason }
 }
 
-/// [`check_text`] for a reason, by its recorded sentence.
+/// Rejects a reason whose recorded sentence is longer than `most` bytes.
 pub(super) fn check_reason_length(
     field: &str,
     reason: &Reason,

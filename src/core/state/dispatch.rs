@@ -1,4 +1,9 @@
-//! The handler of each command. Roles, pairs and cutovers have their own lists.
+//! Routes each command to its handler.
+//!
+//! Before the handler runs, this module checks that the caller's binding and the service's database
+//! engine allow the command. After a successful command, it updates the operation records and the
+//! disruption permits. Commands for primary roles, active-active pairs and cutovers are dispatched
+//! further in their own modules.
 
 use super::audit::PendingAuditRecord;
 use super::cluster::{self, NodeBoot};

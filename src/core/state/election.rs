@@ -1,13 +1,14 @@
-//! The elections table: one holder, a queue, a value.
+//! Leader elections that Regent offers to client applications. Each election has at most one leader
+//! (the *holder*), a queue of waiting candidates, and a value that the leader publishes.
 //!
-//! The next holder is the waiting candidate with the highest priority; among equals one in the
-//! preferred locality; among those the one that waited longest. A holder is never displaced by a
-//! better candidate: leadership ends by resignation, by the end of the session, or because the
-//! grant was never taken up (C8).
+//! The next leader is the candidate with the highest priority. Ties go to a candidate in the
+//! preferred locality, and then to the candidate that has waited longest. A better candidate never
+//! displaces a leader. Leadership ends only when the leader resigns, when its session ends, or when
+//! it fails to confirm its win as the grant confirmation rule (C8) requires.
 //!
-//! An epoch is (incarnation counter, revision of the granting entry), and an entry grants one key
-//! at most once; so epochs of a key rise strictly (S3), also when the election is deleted and made
-//! again in between.
+//! An epoch consists of the cluster's incarnation counter and the revision of the granting log
+//! entry, and an entry grants each election at most once. Epochs therefore strictly increase even
+//! if the election is deleted and created again, as the monotonic epoch rule (S3) requires.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,22 +31,24 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::state::legacy::sentences::reason_at_level;
 
-/// One election.
+/// The replicated state of one leader election among client applications.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Election {
-    /// Highest epoch ever granted here (S3), whether or not its holder is still there.
+    /// The highest epoch ever granted in this election, even if that leader is gone. Under the
+    /// monotonic epoch rule (S3), it never decreases.
     #[n(0)]
     pub epoch: Epoch,
-    /// The present leader.
+    /// The current leader, or `None` if the election has none.
     #[n(1)]
     pub holder: Option<ElectionHolder>,
     /// The waiting candidates, in order of arrival.
     #[n(2)]
     pub queue: Vec<ElectionCandidate>,
-    /// Where the leader should rather be; empty parts do not matter.
+    /// The locality in which the leader should preferably run. An empty region, zone or host
+    /// matches any.
     #[n(3)]
     pub preferred: Locality,
-    /// Revision of the first campaign or `PutElection`.
+    /// Revision of the campaign or `PutElection` request that created the election.
     #[n(4)]
     pub created: Revision,
     /// Revision of the last change.
@@ -53,45 +56,47 @@ pub struct Election {
     pub changed: Revision,
 }
 
-/// The leader of an election.
+/// The current leader of an election.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ElectionHolder {
-    /// Whose lease it is.
+    /// The session whose lease keeps this leadership alive.
     #[n(0)]
     pub session: SessionId,
-    /// Its fencing token.
+    /// The epoch of this leadership, which the leader uses as its fencing token.
     #[n(1)]
     pub epoch: Epoch,
-    /// What it proclaimed last; at first what it campaigned with.
+    /// The value that the leader last published. Initially this is the value from its campaign.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub value: Vec<u8>,
-    /// Revision of the last proclamation; of the grant until then.
+    /// Revision at which the leader last published a value, or the revision of its grant if it has
+    /// published none.
     #[n(3)]
     pub proclaimed: Revision,
-    /// As it campaigned.
+    /// The priority from the leader's most recent campaign request.
     #[n(4)]
     pub priority: i32,
-    /// As it campaigned.
+    /// The locality from the leader's most recent campaign request.
     #[n(5)]
     pub locality: Locality,
 }
 
-/// A candidate that waits.
+/// A candidate that waits in an election's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ElectionCandidate {
-    /// Its session.
+    /// The session that is campaigning.
     #[n(0)]
     pub session: SessionId,
-    /// Higher goes first.
+    /// A candidate with a higher priority wins first.
     #[n(1)]
     pub priority: i32,
-    /// Where it is.
+    /// The region, zone and host in which the candidate runs.
     #[n(2)]
     pub locality: Locality,
-    /// Revision of its first campaign: its place in the queue.
+    /// Revision of the candidate's first campaign request, which determines its position in the
+    /// queue.
     #[n(3)]
     pub since: Revision,
-    /// What it will proclaim when it is granted.
+    /// The value that is published when this candidate becomes the leader.
     #[cbor(n(4), with = "minicbor::bytes")]
     pub value: Vec<u8>,
 }
@@ -108,28 +113,30 @@ impl Election {
         }
     }
 
-    /// All sessions with a place here: the holder, then the queue.
+    /// Returns the sessions of all participants: first the leader, then the waiting candidates.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         let holder = self.holder.iter().map(|holder| holder.session);
         holder.chain(self.queue.iter().map(|candidate| candidate.session))
     }
 
-    /// Whether `session` leads or waits here.
+    /// Returns true if `session` is the leader or a waiting candidate of this election.
     pub fn has_session(&self, session: SessionId) -> bool {
         self.sessions().any(|placed| placed == session)
     }
 
-    /// Whether the same sessions have the same places in both; values and preferences may differ.
+    /// Returns true if both elections have the same sessions in the same positions. Values and
+    /// preferences may differ.
     pub(super) fn has_same_participants(&self, other: &Self) -> bool {
         self.queue.len() == other.queue.len() && self.sessions().eq(other.sessions())
     }
 
-    /// The candidate that is granted next: its index in the queue.
+    /// Returns the queue index of the candidate that wins next, or `None` if the queue is empty.
     pub fn next_winner_index(&self) -> Option<usize> {
         (0..self.queue.len()).min_by_key(|at| self.rank(&self.queue[*at]))
     }
 
-    /// How many of the queue are granted before `session`; `None` if it does not wait.
+    /// Returns how many candidates would win before `session`, or `None` if `session` is not in the
+    /// queue.
     pub fn candidates_ahead_of(&self, session: SessionId) -> Option<u32> {
         let mine = self.rank(self.queue.iter().find(|waiting| waiting.session == session)?);
         let ahead = self.queue.iter().filter(|waiting| self.rank(waiting) < mine).count();
@@ -142,7 +149,7 @@ impl Election {
     }
 }
 
-/// What a candidate brings.
+/// The parameters with which a session campaigns in an election.
 pub(super) struct CampaignParams {
     pub session: SessionId,
     pub nonce: Nonce,
@@ -151,9 +158,11 @@ pub(super) struct CampaignParams {
     pub value: Vec<u8>,
 }
 
-/// Campaigning again tells a client where it stands. A candidate that waits keeps its place, and
-/// its new value and priority count. A leader keeps what it proclaimed: a client that comes back
-/// and campaigns to learn its standing must not undo its own proclamation.
+/// Enters a session into an election, and replies whether it now leads or waits.
+///
+/// A client may campaign again to learn its status. A waiting candidate then keeps its arrival
+/// order, with the new value and priority. A leader keeps its published value, so that a client
+/// that reconnects and campaigns again does not overwrite what it has published.
 pub(super) fn campaign(
     tx: &mut Transaction<'_>,
     name: &ElectionName,
@@ -230,8 +239,8 @@ fn enqueue(row: &mut Election, bid: CampaignParams, revision: Revision) -> Resul
     Ok(())
 }
 
-/// Gives a free election to the next in its queue, unless a new life still waits for the leases of
-/// the one before. The caller writes the row.
+/// Grants a leaderless election to its next candidate, unless a new cluster incarnation is still
+/// waiting for older leases to expire. The caller must store `row`.
 fn grant_next(
     tx: &mut Transaction<'_>,
     name: &ElectionName,
@@ -265,8 +274,9 @@ fn grant(
     }
 }
 
-/// Gives free elections to the next in their queues, although grants are held back: the wait is over.
-/// Whether none is left.
+/// Grants leaderless elections to their next candidates when the grant delay of a new cluster
+/// incarnation ends. Handles at most `MAX_GRANTS_PER_ENTRY` elections, and returns true if none
+/// remains.
 pub(super) fn grant_vacant_elections(tx: &mut Transaction<'_>) -> bool {
     let elections = tx.tables().elections().iter();
     let mut free = elections.filter(|(_, row)| row.holder.is_none() && !row.queue.is_empty());
@@ -281,8 +291,8 @@ pub(super) fn grant_vacant_elections(tx: &mut Transaction<'_>) -> bool {
     all
 }
 
-/// Takes all of `gone` out of an election; if one of them led, the next is granted. `what` names
-/// the audit record of a lost leadership, `why` its cause.
+/// Removes the sessions in `gone` from an election. If one of them was the leader, the next
+/// candidate wins, and the lost leadership is audited with the action `what` and the cause `why`.
 pub(super) fn remove_sessions(
     tx: &mut Transaction<'_>,
     name: &ElectionName,
@@ -316,8 +326,10 @@ pub(super) fn resign(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Ends the leadership under `epoch` and no other: the session may have won again since, and its
-/// holder believes in that lease (S5); or it waits, and has not said that it gives up its place.
+/// Resigns only if the session leads under exactly `epoch`, so that a delayed request is harmless.
+/// The session may have won again since, and ending that newer lease while the client relies on it
+/// would violate the lease exclusivity rule (S5). The session may also be waiting again, and has
+/// not asked to leave the queue.
 pub(super) fn resign_epoch(
     tx: &mut Transaction<'_>,
     name: &ElectionName,
@@ -337,9 +349,10 @@ pub(super) fn resign_epoch(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// A proclamation names the epoch, so its sender knows of the grant: it confirms the lease as a
-/// renewal would (C8). Otherwise a grant could be taken back as "never acted on" after it had
-/// acted.
+/// Publishes a new value for the election's leader. The request contains the epoch, which proves
+/// that the sender knows of its grant, so it counts as a confirmation under the grant confirmation
+/// rule (C8). Otherwise the grant could be revoked as unused after the leader had already acted on
+/// it.
 pub(super) fn proclaim(
     tx: &mut Transaction<'_>,
     name: &ElectionName,
@@ -349,7 +362,8 @@ pub(super) fn proclaim(
 ) -> Result<Reply, Rejection> {
     let row = find(tx, name)?;
     let have = row.epoch;
-    // The epoch is checked before the session: the epoch in force tells a fenced client the reason.
+    // Check the epoch before the session, so that a deposed leader learns the current epoch from
+    // the error.
     if epoch < have {
         return Err(Rejection::EpochStale { have, got: epoch });
     }
@@ -375,14 +389,17 @@ pub(super) fn proclaim(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// C8: a grant that was never confirmed was never acted on, so it is taken back without a clock,
-/// *by ending the session*. Taking back the one grant and leaving the session open has a hole: [the
-/// renewal that names the grant is under way while the grant is taken back; it is committed after
-/// that, extends the session, and its acknowledgement tells the client that its grant is
-/// confirmed]. An ended session answers `SessionGone`, which cannot be misread.
+/// Revokes grants that their winners never confirmed, by ending the winners' sessions. Under the
+/// grant confirmation rule (C8), a client does not act on an unconfirmed grant, so there is no need
+/// to wait for its lease to expire.
 ///
-/// A session that leads another election on a confirmed grant may be acting there, so it is left to
-/// its ttl.
+/// Revoking only the grant and leaving the session open would be unsafe. A renewal that confirms
+/// the grant could be in flight and commit after the revocation. It would extend the session, and
+/// the client would take the reply as confirmation that it leads. An ended session instead replies
+/// `SessionGone`, which is unambiguous.
+///
+/// A session that holds a confirmed grant in another election, or the lease of a service's primary,
+/// may be acting on that lease. Such a session is left to expire by its TTL.
 pub(super) fn expire_grants(
     tx: &mut Transaction<'_>,
     unused: &[UnusedGrant],
@@ -394,7 +411,8 @@ pub(super) fn expire_grants(
     Ok(Reply::Expired { count: gone.len() as u32, revision: tx.revision })
 }
 
-/// The session of a grant that is in force and unconfirmed, if it has confirmed no other either.
+/// Returns the session that holds `grant`, if the grant is still current and unconfirmed, and the
+/// session holds neither another confirmed grant nor a primary's lease.
 fn revocable_session(tx: &Transaction<'_>, grant: &UnusedGrant) -> Option<SessionId> {
     let rows = tx.tables();
     let holder = rows.elections().get(&grant.election)?.holder.as_ref()?;
@@ -475,7 +493,8 @@ fn quota_exceeded(what: Reason, limit: usize) -> Rejection {
     Rejection::Quota { what, limit: limit as u64 }
 }
 
-/// The sessions that have a place in one of the two rows only, each once, in order.
+/// Returns the sessions that joined or left the election between `old` and `new`, sorted and
+/// without duplicates.
 pub(super) fn joined_or_left(old: Option<&Election>, new: Option<&Election>) -> Vec<SessionId> {
     if let (Some(old), Some(new)) = (old, new)
         && old.has_same_participants(new)

@@ -1,5 +1,6 @@
-//! Facts of a service that its older rows have no field for: the feature level of each agent, and the goal
-//! of an operation. The table is empty below [`ANNEX_LEVEL`].
+//! Stores additional per-service data for which the older row formats have no field, such as each
+//! agent's feature level and the target region of a switchover. This module also derives the names
+//! of the replication streams. The table is empty below [`SERVICE_EXTRAS_LEVEL`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,88 +21,105 @@ use crate::reason;
 use crate::role::lineage::Lineage;
 use crate::spec::ServiceSpec;
 
-/// PostgreSQL keeps 63 bytes of a stream's name. The tag and its separator take 17.
+/// Maximum length of the instance name within a replication stream name. PostgreSQL keeps 63 bytes
+/// of that name, and the tag with its separator takes 17.
 const MAX_STREAM_PREFIX_CHARS: usize = 46;
 
-/// The annex of one service.
+/// Additional replicated data of one service, for which the older row formats have no field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServiceExtras {
-    /// The level that each agent stated with its newest start. An agent of an older release states none.
+    /// The feature level that each agent reported at its most recent start. Agents of older
+    /// releases report no level and have no entry.
     #[n(0)]
     pub agent_levels: BTreeMap<InstanceName, u32>,
-    /// The newest role change that was asked for a region, and that region.
+    /// The id of the most recent failover or switchover that targeted a region, and the name of
+    /// that region.
     #[n(1)]
     pub region: Option<(Revision, String)>,
-    /// The newest restore for which an operator chose the history, and that history.
+    /// The id of the most recent restore for which an operator chose which WAL history to follow,
+    /// and the chosen history.
     #[n(2)]
     pub history: Option<(Revision, ArchiveHistory)>,
-    /// The newest restore for which an operator chose the backup, and that backup.
+    /// The id of the most recent restore for which an operator chose the backup, and the name of
+    /// that backup.
     #[n(3)]
     #[serde(skip)]
     pub backup: Option<(Revision, String)>,
-    /// The instances that keep the former name of their stream until a permit renames it, with their disk and
-    /// that name. It is never empty.
+    /// The instances that still replicate under an outdated stream name, each with its disk id and
+    /// that name. Renaming a stream interrupts it, so the rename waits for a disruption permit. The
+    /// map is `None` rather than empty.
     #[n(4)]
     #[serde(skip)]
     pub former_names: Option<BTreeMap<InstanceName, (u64, String)>>,
-    /// The newest failover that approvers have let begin, and the region of its candidate (H9).
+    /// The id of the most recent failover that approvers allowed to begin, and the region of its
+    /// candidate. See the automatic failover approval rule (H9).
     #[n(5)]
     #[serde(skip)]
     pub allowed: Option<(Revision, String)>,
-    /// The grant that has lifted the hard RPO, until a renewal promises it again (H7).
+    /// Revision of the promotion that suspended the hard RPO limit of the recovery point deadline
+    /// rule (H7). Reset to `None` when a lease renewal promises that limit again.
     #[n(6)]
     #[serde(skip)]
     pub rpo_lifted: Option<Revision>,
-    /// The newest loss of an area that a drill has staged.
+    /// The most recent zone or region outage that a drill has simulated.
     #[n(7)]
     #[serde(skip)]
     pub staged: Option<SimulatedOutage>,
-    /// The outside primary that the service follows, or has taken over from.
+    /// The external primary (not managed by Regent) that the service replicates from, or has taken
+    /// over from.
     #[n(8)]
     #[serde(skip)]
     pub outside: Option<Box<ExternalPrimaryState>>,
-    /// The histories of a database behind a driver.
+    /// The recent replication histories, one per promotion, of a non-PostgreSQL database that is
+    /// managed through a driver.
     #[n(9)]
     #[serde(skip)]
     pub lineage: Option<Lineage>,
-    /// The relay of each region, and the epoch for which the leader chose them (D20).
+    /// The epoch for which the Raft leader chose relays, and the relay of each region. A relay is
+    /// the standby from which the other standbys of its region stream, under the cascading
+    /// replication rule (D20).
     #[n(10)]
     #[serde(skip)]
     pub relays: Option<(Epoch, BTreeSet<InstanceName>)>,
 }
 
-/// A switchover that stands for the loss of the primary's zone or region (V4).
+/// A drill's simulated outage of the primary's zone or region. Under the lossless drill rule (V4),
+/// it is carried out as a switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SimulatedOutage {
-    /// The switchover.
+    /// Operation id of the switchover that moves the primary out of the zone or region.
     #[n(0)]
     pub operation: Revision,
-    /// Its grant needs a yes, as that of a failover would.
+    /// True if the promotion needs an approval, as it would in a real failover.
     #[n(1)]
     pub asks: bool,
-    /// The area whose instances stay down; `None`: the drill has gone on, or has stopped.
+    /// The zone or region whose instances must stay stopped. `None` once the drill has moved to its
+    /// next step or has ended.
     #[n(2)]
     pub down: Option<Area>,
 }
 
 impl ServiceExtras {
-    /// Whether the newest start of this instance's agent knows [`ANNEX_LEVEL`].
+    /// Returns true if this instance's agent reported at least [`SERVICE_EXTRAS_LEVEL`] at its most
+    /// recent start.
     pub fn supports_tagged_streams(&self, instance: &InstanceName) -> bool {
         self.agent_supports_level(instance, SERVICE_EXTRAS_LEVEL)
     }
 
-    /// Whether the newest start of this instance's agent knows a feature level.
+    /// Returns true if this instance's agent reported at least feature level `level` at its most
+    /// recent start.
     pub fn agent_supports_level(&self, instance: &InstanceName, level: u32) -> bool {
         self.agent_levels.get(instance).is_some_and(|own| *own >= level)
     }
 
-    /// The region that this role change was asked for.
+    /// Returns the region that was requested as the target of this failover or switchover, if any.
     pub fn target_region_of(&self, operation: Revision) -> Option<&str> {
         self.region.as_ref().filter(|(of, _)| *of == operation).map(|(_, region)| region.as_str())
     }
 
-    /// V4: whether a drill keeps this instance down. It does so once the candidate has the end of the old
-    /// primary's WAL, and never during a failover.
+    /// Returns true if a drill that simulates a zone or region outage requires this instance to
+    /// stay stopped. Under the lossless drill rule (V4), instances stop only once the candidate has
+    /// all WAL of the old primary, and never during a real failover.
     pub fn is_stopped_by_drill(
         &self,
         spec: &ServiceSpec,
@@ -124,26 +142,32 @@ impl ServiceExtras {
             })
     }
 
-    /// The region to which approvers have let this failover go.
+    /// Returns the region in which approvers have allowed this failover to promote a standby, if
+    /// any.
     pub fn approved_region_of(&self, operation: Revision) -> Option<&str> {
         self.allowed.as_ref().filter(|(of, _)| *of == operation).map(|(_, region)| region.as_str())
     }
 
-    /// The history that was chosen for this cutover.
+    /// Returns the WAL history that an operator chose for this restore, if any.
     pub fn restore_history_of(&self, cutover: Revision) -> Option<ArchiveHistory> {
         self.history.filter(|(of, _)| *of == cutover).map(|(_, history)| history)
     }
 
-    /// The backup that was chosen for this cutover.
+    /// Returns the backup that an operator chose for this restore, if any.
     pub fn restore_backup_of(&self, cutover: Revision) -> Option<&str> {
         self.backup.as_ref().filter(|(of, _)| *of == cutover).map(|(_, backup)| backup.as_str())
     }
 
-    /// D18: the one name under which each instance streams, such as `pg2:5f0c9a41d27e83b6`.
+    /// Returns the replication stream name of each instance, such as `pg2:5f0c9a41d27e83b6`.
     ///
-    /// The tag differs between clusters, between services, and between an instance and its replaced host.
-    /// An agent of an older release knows only the instance's own name. So that name stays while the agent at
-    /// either end of the stream is such an agent. Each other change of a name waits for a permit (V1).
+    /// The tag after the colon differs between clusters, between services, and between an instance
+    /// and its replacement host. This implements the replication stream identity rule (D18).
+    /// Otherwise a foreign standby with the same name could acknowledge commits that a failover
+    /// would then lose.
+    ///
+    /// Agents of older releases know only the plain instance name, so that name is used while such
+    /// an agent runs at either end of the stream. Every other change of a name waits for a permit,
+    /// under the disruption permit rule (V1).
     pub fn stream_names(
         &self,
         incarnation: Incarnation,
@@ -177,13 +201,14 @@ impl Tables {
 }
 
 impl ReplicatedState {
-    /// The row of a service that follows an outside primary now.
+    /// Returns the state of the service's replication from an external primary, or `None` if the
+    /// service does not currently follow one.
     pub fn external_primary(&self, name: &ServiceName) -> Option<&ExternalPrimaryState> {
         self.tables.external_primary(name)
     }
 }
 
-/// The service has a primary of its own.
+/// Records that the service now has its own primary and no longer follows an external one.
 pub(super) fn end_external_replication(tx: &mut Transaction<'_>, name: &ServiceName) {
     update(tx, name, |row| {
         if let Some(it) = &mut row.outside {
@@ -193,7 +218,8 @@ pub(super) fn end_external_replication(tx: &mut Transaction<'_>, name: &ServiceN
     });
 }
 
-/// Changes the annex of a service. An annex without content has no row.
+/// Applies `edit` to a service's extras. If the result equals the default value, the row is
+/// deleted.
 pub(super) fn update(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -208,7 +234,9 @@ pub(super) fn update(
     }
 }
 
-/// A start of this instance's agent was accepted. `level` is `None` for an agent of an older release.
+/// Records the feature level of an agent whose start was accepted. `level` is `None` for an agent
+/// of an older release. Streams whose names would now gain a tag keep their plain names until a
+/// permit allows the rename.
 pub(super) fn record_agent_start(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -229,7 +257,8 @@ pub(super) fn record_agent_start(
     keep_former_names(tx, name, before.into_iter().filter(is_tagged_now));
 }
 
-/// The disk and the stream's name of each known instance of a service with a primary.
+/// Returns the disk id and current stream name of each known instance. The map is empty if the
+/// service has no primary, or if the feature level is too low for permits.
 fn current_stream_names(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -258,14 +287,16 @@ fn keep_former_names(
     });
 }
 
-/// A new life of the cluster changes each tag. The streams go on under their former names meanwhile.
+/// Pins the current replication stream names before a new cluster incarnation changes every tag.
+/// The streams keep these names until a permit allows the rename.
 pub(super) fn pin_stream_names(tx: &mut Transaction<'_>) {
     for name in tx.tables().roles().keys().cloned().collect::<Vec<_>>() {
         keep_former_names(tx, &name, current_stream_names(tx, &name).into_iter());
     }
 }
 
-/// The instances that are not `kept` take the present name of their stream.
+/// Switches each instance for which `kept` returns false from its former replication stream name to
+/// the current one.
 pub(super) fn rename_streams(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -277,20 +308,22 @@ pub(super) fn rename_streams(
     });
 }
 
-/// The role change that this entry has begun is for a region.
+/// Records the target region of the failover or switchover that the current log entry has begun.
 pub(super) fn set_target_region(tx: &mut Transaction<'_>, name: &ServiceName, region: String) {
     let operation = tx.revision;
     update(tx, name, |row| row.region = Some((operation, region)));
 }
 
-/// People have sent the role to another region, whose primary may have no remote standby for a long time.
+/// Suspends the hard RPO limit after operators or approvers have moved the primary to another
+/// region, where it may have no remote standby for a long time.
 pub(super) fn suspend_hard_rpo(tx: &mut Transaction<'_>, name: &ServiceName) {
     let grant = tx.revision;
     update(tx, name, |row| row.rpo_lifted = Some(grant));
     tx.audit("rpo.lifted", name.as_str(), "", reason!(rpo_lifted));
 }
 
-/// The hard RPO is in force again, or is declared no more.
+/// Ends the suspension of the hard RPO limit, because the limit is enforced again or is no longer
+/// declared.
 pub(super) fn end_rpo_suspension(tx: &mut Transaction<'_>, name: &ServiceName) {
     if tx.tables().extras().get(name).is_some_and(|row| row.rpo_lifted.is_some()) {
         update(tx, name, |row| row.rpo_lifted = None);
@@ -298,7 +331,7 @@ pub(super) fn end_rpo_suspension(tx: &mut Transaction<'_>, name: &ServiceName) {
     }
 }
 
-/// The row goes with its service.
+/// Deletes the extras of a service that is being deleted.
 pub(super) fn remove_extras(tx: &mut Transaction<'_>, name: &ServiceName) {
     update(tx, name, |row| *row = ServiceExtras::default());
 }

@@ -1,8 +1,11 @@
-//! The rolling hash: xxh3-128 over the hash before, the entry, its reply and the rows it wrote.
+//! Computes the rolling hash of the state machine: xxh3-128 over the previous hash, the log entry,
+//! its reply and the rows that it wrote.
 //!
-//! Nodes compare it at equal revisions (S9). It says that what they *made* of the entries is equal,
-//! not only that they got the same ones: the new bytes of each touched row go in. It is no defence
-//! against forgery (the audit chain has SHA-256), so it can be cheap enough to be made per entry.
+//! Coordinators compare this hash at equal revisions to detect violations of the deterministic
+//! state machine rule (S9). Because it includes the new bytes of every written row, it shows that
+//! they computed the same results, and not only that they received the same entries. It does not
+//! protect against forgery (the audit chain uses SHA-256 for that), so it can be cheap enough to
+//! compute for every entry.
 
 use minicbor::Encode;
 use serde::Serialize;
@@ -15,22 +18,25 @@ use super::{cbor_codec, legacy};
 use crate::id::Revision;
 use crate::reply::Reply;
 
-/// Collects what goes into the hash of one entry. The buffer is kept between entries.
+/// Collects the bytes that make up the rolling hash of one log entry. The buffer's allocation is
+/// reused between entries.
 #[derive(Debug, Default)]
 pub(super) struct RollingHasher {
     buffer: Vec<u8>,
-    /// The feature level before the entry. It chooses the encoding.
+    /// The cluster's feature level before the entry, which selects the encoding of the hashed
+    /// values.
     level: u32,
 }
 
-/// A clone starts with an empty buffer: it holds nothing between entries.
+/// A clone starts with an empty buffer, because the buffer holds no data between entries.
 impl Clone for RollingHasher {
     fn clone(&self) -> Self {
         Self::default()
     }
 }
 
-/// What kind of entry was applied; keeps the kinds apart in the hash.
+/// The kind of a Raft log entry. It is part of the hash, so that entries of different kinds never
+/// hash the same bytes.
 #[derive(Clone, Copy)]
 pub(super) enum HashedEntryKind {
     Blank = 0,
@@ -38,11 +44,12 @@ pub(super) enum HashedEntryKind {
     Command = 2,
 }
 
-/// A buffer above this is given back after a large entry.
+/// After a large entry, the buffer shrinks back to this capacity in bytes.
 const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 impl RollingHasher {
-    /// `level` is the one before the entry: an older release also applies the entry that raises it.
+    /// Starts hashing an entry. `level` must be the feature level before the entry, because an
+    /// older release also applies the entry that raises the level and must compute the same hash.
     pub fn start(
         &mut self,
         level: u32,
@@ -64,15 +71,15 @@ impl RollingHasher {
         self.append_encoded(reply);
     }
 
-    /// Takes in every row that was written, as it is now.
+    /// Adds the new value of every row that the entry wrote to the hash.
     pub fn add_written_rows(&mut self, journal: &Journal, tables: &Tables) {
         if journal.old_cluster.is_some() {
             self.append_encoded(tables.cluster());
         }
         journal.old_rows.hash(tables, self);
         for was in &journal.old_sessions {
-            // A renewal's entry holds everything but what it made of the marks, and these are
-            // small.
+            // For a renewal, hash only the session's small counters, because the rest of the row
+            // has not changed.
             let id = was.id();
             let row = tables.sessions().get(&id);
             match was {
@@ -87,7 +94,7 @@ impl RollingHasher {
         }
     }
 
-    /// Takes in one row of the table with this number, or its absence.
+    /// Adds one row of the table with number `table` to the hash. `None` represents a deleted row.
     pub fn add_row<K, V>(&mut self, table: u8, key: &K, row: Option<&V>)
     where
         K: Encode<()> + Serialize,

@@ -1,4 +1,7 @@
-//! The indexes of the tables. A draft changes them together with their rows; they are not in snapshots.
+//! Secondary indexes over the sessions, elections and primary leases of the replicated state.
+//!
+//! Every write updates the indexes together with the rows. They are not stored in snapshots, and
+//! are rebuilt after a snapshot is loaded or an entry is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +12,20 @@ use super::tables::Tables;
 use crate::authz::Principal;
 use crate::id::{ElectionName, ServiceName, SessionId};
 
-/// What can be derived from the rows, kept because searching for it would be too slow.
+/// Lookup tables that are derived from the rows, and kept because scanning the rows would be too
+/// slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableIndexes {
-    /// Elections each session leads or waits in, in order of their names: a session that ends must
-    /// find them without a search. Sorted vectors: most sessions have one or none.
+    /// The elections in which each session leads or waits, so that an ending session can leave them
+    /// without a scan. Each list is a vector sorted by name, because most sessions have at most one
+    /// election.
     pub elections_by_session: BTreeMap<SessionId, Vec<ElectionName>>,
-    /// Elections whose holder has not yet named its grant (C8): the leader looks at them each tick.
+    /// Elections whose winner has not yet confirmed its win, as the grant confirmation rule (C8)
+    /// requires. The Raft leader checks them on every tick.
     pub unconfirmed_elections: BTreeSet<ElectionName>,
-    /// Open sessions of each principal that has any.
+    /// Number of open sessions of each principal. A principal without sessions has no entry.
     pub session_counts: BTreeMap<Principal, usize>,
-    /// The service whose role each session is the lease of.
+    /// Maps each session that is the lease of a primary to that primary's service.
     pub service_by_lease: BTreeMap<SessionId, ServiceName>,
 }
 
@@ -67,27 +73,28 @@ impl Tables {
         &self.index.unconfirmed_elections
     }
 
-    /// Open sessions of `owner`.
+    /// Returns the number of open sessions of `owner`.
     pub fn session_count_of(&self, owner: &Principal) -> usize {
         self.index.session_counts.get(owner).copied().unwrap_or(0)
     }
 
-    /// Elections that `session` leads or waits in, by name.
+    /// Returns the elections in which `session` is the leader or a waiting candidate, in name
+    /// order.
     pub fn elections_of(&self, session: SessionId) -> &[ElectionName] {
         self.index.elections_by_session.get(&session).map_or(&[], Vec::as_slice)
     }
 
-    /// The service whose role `session` is the lease of.
+    /// Returns the service whose primary uses `session` as its lease, if any.
     pub fn service_leased_by(&self, session: SessionId) -> Option<&ServiceName> {
         self.index.service_by_lease.get(&session)
     }
 
-    /// Sessions that have a place anywhere.
+    /// Returns the sessions that lead or wait in at least one election.
     pub fn sessions_in_elections(&self) -> impl Iterator<Item = SessionId> {
         self.index.elections_by_session.keys().copied()
     }
 
-    /// The role of this service has replaced `old`.
+    /// Updates the lease index after the service's role row was written. `old` is the previous row.
     pub(super) fn index_role(&mut self, name: &ServiceName, old: Option<&ServiceRole>) {
         let leased = |row: Option<&ServiceRole>| Some(row?.lease.as_ref()?.session);
         if let Some(session) = leased(old) {
@@ -98,7 +105,8 @@ impl Tables {
         }
     }
 
-    /// This election has replaced `old`. Returns the sessions that joined or left it.
+    /// Updates the indexes after an election row was written. `old` is the previous row. Returns
+    /// the sessions that joined or left the election.
     pub(super) fn index_election(
         &mut self,
         name: &ElectionName,
@@ -136,7 +144,8 @@ impl Tables {
         old
     }
 
-    /// Changes what renewals and grants change of a session; `None` if there is no such session.
+    /// Replaces a session's renewal and grant counters, and returns their previous values. Returns
+    /// `None` if the session does not exist.
     pub(super) fn set_session_counters(
         &mut self,
         id: SessionId,
@@ -164,7 +173,7 @@ impl Tables {
         old
     }
 
-    /// Makes the indexes again from the rows, after a snapshot was read or an entry was rolled back.
+    /// Rebuilds all indexes from the rows, after a snapshot was loaded or an entry was rolled back.
     pub(super) fn rebuild_indexes(&mut self) {
         self.index = TableIndexes::default();
         self.recount_sessions();

@@ -1,11 +1,13 @@
-//! What must be true of the rows, checked after every entry for the rows it touched.
+//! The invariants of the replicated state, which are checked after every log entry for the rows
+//! that it wrote.
 //!
-//! A handler that is wrong must not spread: the entry is rolled back and, where it concerns one
-//! service, that service is quarantined (protocol.md G). The texts here end up in replicated rows,
-//! so they hold nothing that two builds could print differently.
+//! These checks contain the damage of a bug in a handler. An entry that violates an invariant is
+//! rolled back, and if it concerns one service, that service is quarantined. The violation messages
+//! are stored in replicated rows, so they must not contain anything that two builds could print
+//! differently.
 //!
-//! `check_touched` costs what was touched; `check_all` looks at everything, for tests, the
-//! simulator and a deep check of a node.
+//! The cost of `check_written_rows` is proportional to the written rows. `check_all` scans
+//! everything, and is meant for tests, the simulator and a coordinator's self-check.
 
 use std::collections::BTreeSet;
 
@@ -21,13 +23,13 @@ use super::PartitionKey;
 use super::election::Election;
 use super::{pair, role};
 
-/// A broken invariant: which, and of which row.
+/// A violated invariant of the replicated state, and the row that violates it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{rule} ({row})")]
 pub struct InvariantViolation {
-    /// The rule, as a sentence that is not true.
+    /// A sentence that describes the violated invariant.
     pub rule: Reason,
-    /// The row.
+    /// Identifies the offending row, such as `session 42`. Empty if no single row is at fault.
     pub row: String,
 }
 
@@ -39,7 +41,7 @@ pub(super) fn require(
     if holds { Ok(()) } else { Err(InvariantViolation { rule, row: row() }) }
 }
 
-/// Checks the rows that an entry touched, against what they were.
+/// Checks the rows that a log entry wrote, and compares them with their previous values.
 pub(super) fn check_written_rows(
     tables: &Tables,
     journal: &Journal,
@@ -100,8 +102,8 @@ pub(super) fn check_written_rows(
     check_affected_roles(tables, journal, now)
 }
 
-/// The roles whose own row was touched, or one that they rest on: their service, an operation, or the
-/// session that is their lease.
+/// Checks the primary-role row of each service that the entry may have affected: through that row
+/// itself, the service row, an operation, or the session that is the primary's lease.
 fn check_affected_roles(
     tables: &Tables,
     journal: &Journal,
@@ -111,7 +113,8 @@ fn check_affected_roles(
     touched.extend(journal.old_rows.services.keys());
     touched.extend(journal.old_rows.operations.keys().map(|(name, _)| name));
     for was in &journal.old_sessions {
-        // What renewals change of a session can only rise, and no role rests on it.
+        // Skip changes to a session's counters, because no invariant of a primary role depends on
+        // them.
         if let SessionUndo::Row(id, _) = was {
             touched.extend(tables.service_leased_by(*id));
         }
@@ -122,7 +125,7 @@ fn check_affected_roles(
     touched.into_iter().try_for_each(|name| role::invariants::check_role(tables, name))
 }
 
-/// Checks every row and the indexes; for tests and for a deep check of a node.
+/// Checks every row and every index. Meant for tests and for a coordinator's self-check.
 pub(super) fn check_all(tables: &Tables) -> Result<(), InvariantViolation> {
     for (name, row) in tables.elections() {
         check_election(tables, name, row, true)?;

@@ -1,9 +1,10 @@
-//! The only way to write: every row write of an entry goes through a [`Draft`] into its
-//! [`Journal`].
+//! The transaction through which a log entry writes the replicated state. Every write goes through
+//! a [`Transaction`], which records it in a [`Journal`].
 //!
-//! The journal keeps each touched row as it was before the entry. That one list serves four ends:
-//! rolling back an entry that broke an invariant, checking what was touched, telling watchers what
-//! changed, and hashing what came out. Nothing of an entry is visible elsewhere before it stands.
+//! The journal keeps the previous value of each written row. It serves four purposes: rolling back
+//! an entry that violated an invariant, limiting the invariant checks to the written rows,
+//! notifying watchers of changes, and hashing the results. No write is visible outside the
+//! transaction until the entry's result is committed.
 
 use std::collections::BTreeMap;
 
@@ -21,27 +22,29 @@ use crate::reason::Reason;
 use crate::reply::Rejection;
 use crate::time::WallMs;
 
-/// What an entry has done so far.
+/// The undo log and the pending side effects of the log entry that is being applied.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     pub old_cluster: Option<ClusterRow>,
     pub old_rows: Touched,
-    /// In the order of the writes; a session may stand here several times.
+    /// The previous value for each write to a session, in write order. A session can appear several
+    /// times.
     pub old_sessions: Vec<SessionUndo>,
-    /// All sessions of before, when they were made void together.
+    /// The previous contents of the sessions table, if the entry voided all sessions at once.
     pub voided_sessions: Option<BTreeMap<SessionId, SessionRow>>,
     pub audit_records: Vec<PendingAuditRecord>,
-    /// Refused attempts: the record, the rule that refused, how often.
+    /// Rejected attempts to audit. Each has the audit record, the rule that rejected it, and the
+    /// number of attempts.
     pub rejected_attempts: Vec<(PendingAuditRecord, String, u64)>,
     pub clock_effects: Vec<ClockEffect>,
 }
 
-/// A session before a write.
+/// The state of a session before one write, kept for rollback.
 #[derive(Debug)]
 pub(super) enum SessionUndo {
-    /// The whole row; `None` when the entry opened it.
+    /// The whole previous row, or `None` if the write opened the session.
     Row(SessionId, Option<Box<SessionRow>>),
-    /// Only its marks changed.
+    /// The previous renewal and grant counters, for a write that changed nothing else.
     Marks(SessionId, SessionCounters),
 }
 
@@ -54,7 +57,7 @@ impl SessionUndo {
 }
 
 impl Journal {
-    /// Whether any row was written.
+    /// Returns true if the entry has not written any row.
     pub fn has_no_writes(&self) -> bool {
         self.old_cluster.is_none()
             && self.old_rows.is_empty()
@@ -62,13 +65,14 @@ impl Journal {
             && self.voided_sessions.is_none()
     }
 
-    /// Puts every row back as it was before the entry.
+    /// Restores every row to its value before the entry.
     pub fn roll_back(self, tables: &mut Tables) {
         if let Some(row) = self.old_cluster {
             tables.cluster = row;
         }
         self.old_rows.roll_back(tables);
-        // Voiding is the last write to sessions in an entry, so it is the first to be undone.
+        // Voiding all sessions is always an entry's last write to sessions, so it must be undone
+        // first.
         if let Some(rows) = self.voided_sessions {
             tables.replace_all_sessions(rows);
         }
@@ -81,7 +85,8 @@ impl Journal {
         tables.rebuild_indexes();
     }
 
-    /// What watchers are told. They hear nothing of a table that is not named here.
+    /// Returns the change events to send to watchers. Changes to tables that this function does not
+    /// list produce no event.
     pub fn changes(&self, tables: &Tables) -> Vec<RowChange> {
         let mut changes = Vec::new();
         if self.voided_sessions.is_some() {
@@ -97,11 +102,13 @@ impl Journal {
             let row = tables.partitions().get(key).cloned();
             changes.push(RowChange::Partition(key.0.clone(), key.1.clone(), row));
         }
-        // Before cutover and role, whose instructions are made with it.
+        // Send the extras before the cutover and the role, because the instructions for agents that
+        // those two produce depend on the extras.
         for name in self.old_rows.extras.keys() {
             changes.push(RowChange::Extras(name.clone(), tables.extras().get(name).cloned()));
         }
-        // Before the role: an agent that saw closed routes and no halt would open them again.
+        // Send the cutover before the role. An agent that saw closed routes without the cutover's
+        // halt would reopen the routes.
         for name in self.old_rows.cutovers.keys() {
             changes.push(RowChange::Cutover(name.clone(), tables.cutovers().get(name).cloned()));
         }
@@ -140,21 +147,23 @@ impl Journal {
     }
 }
 
-/// Names one table, and its part of the journal.
+/// A function that selects one table and the journal's previous values for that table.
 type TableSelector<K, V> = for<'t> fn(
     &'t mut Tables,
     &'t mut Touched,
 ) -> (&'t mut RowTable<K, V>, &'t mut PreviousRows<K, V>);
 
-/// One entry at work: the rows as they are now, and the only functions that write them.
+/// The transaction in which one Raft log entry is applied. It gives a handler read access to the
+/// current rows, and is the only way to write them.
 pub(super) struct Transaction<'a> {
     tables: &'a mut Tables,
     journal: &'a mut Journal,
-    /// The entry's index.
+    /// Raft log index of the entry that is being applied.
     pub revision: Revision,
-    /// The principal that asked.
+    /// The principal that submitted the command.
     pub principal: &'a Principal,
-    /// The proposer's wall clock, for people and for flap control.
+    /// Wall-clock time on the coordinator that proposed the entry. It is used for display and for
+    /// time-based policies, such as limiting repeated failovers.
     pub proposed_at: WallMs,
 }
 
@@ -169,39 +178,41 @@ impl<'a> Transaction<'a> {
         Self { tables, journal, revision, principal, proposed_at }
     }
 
-    /// The rows, with what this entry has written so far.
+    /// Returns all tables, including the writes of this transaction so far.
     pub fn tables(&self) -> &Tables {
         self.tables
     }
 
-    /// The rows that this entry has written, as they were before it.
+    /// Returns the previous values of the rows that this transaction has written.
     pub fn old_rows(&self) -> &Touched {
         &self.journal.old_rows
     }
 
-    /// The sessions that this entry has written, as they were before it.
+    /// Returns the previous values of the sessions that this transaction has written.
     pub fn old_sessions(&self) -> &[SessionUndo] {
         &self.journal.old_sessions
     }
 
-    /// The reason in the entry's last audit record.
+    /// Returns the reason in this transaction's most recent audit record, or an empty reason if
+    /// there is no record.
     pub fn last_audit_reason(&self) -> &Reason {
         static NONE: Reason = Reason::NONE;
         self.journal.audit_records.last().map_or(&NONE, |note| &note.why)
     }
 
-    /// The epoch of everything this entry grants.
+    /// Returns the epoch for any grant that this log entry makes: the incarnation counter and the
+    /// entry's revision.
     pub fn epoch(&self) -> Epoch {
         let incarnation = self.tables.cluster().incarnation.counter;
         Epoch { incarnation, revision: self.revision }
     }
 
-    /// The feature level of the cluster.
+    /// Returns the cluster's feature level.
     pub fn feature_level(&self) -> u32 {
         self.tables.cluster().feature_level
     }
 
-    /// Refuses what makes no sense before the cluster is bootstrapped.
+    /// Returns a rejection if the cluster has not been bootstrapped yet.
     pub fn require_bootstrapped(&self) -> Result<(), Rejection> {
         self.tables.require_bootstrapped()
     }
@@ -211,7 +222,8 @@ impl<'a> Transaction<'a> {
         self.journal.old_cluster.get_or_insert(old);
     }
 
-    /// Writes a row of the table that `pick` names. `tables.rs` makes one caller for each table.
+    /// Writes a row of the table that `pick` selects, or deletes the row if `row` is `None`.
+    /// Returns the replaced row. The `tables!` macro generates a typed wrapper for each table.
     pub fn write<K: Ord + Clone, V>(
         &mut self,
         pick: TableSelector<K, V>,
@@ -227,7 +239,7 @@ impl<'a> Transaction<'a> {
         self.tables.index_role(name, old.as_deref());
     }
 
-    /// Writes an election and counts the places of the sessions that joined or left it.
+    /// Writes an election, and updates the election count of each session that joined or left it.
     pub fn set_election(&mut self, name: &ElectionName, row: Option<Election>) {
         let old = self.set_election_without_index(name, row);
         for session in self.tables.index_election(name, old.as_deref()) {
@@ -254,8 +266,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Ends all sessions at once. It must be the entry's last write to sessions (rolling back
-    /// relies on it), so the elections are to be emptied first.
+    /// Ends all sessions at once. Rollback relies on this being the entry's last write to sessions,
+    /// so the caller must empty the elections first, because that also writes to sessions.
     pub fn void_sessions(&mut self) {
         let old = self.tables.replace_all_sessions(BTreeMap::new());
         self.journal.voided_sessions.get_or_insert(old);
@@ -265,7 +277,7 @@ impl<'a> Transaction<'a> {
         self.journal.clock_effects.push(effect);
     }
 
-    /// Records what was done, and the principal that asked for it.
+    /// Adds an audit record for an action, attributed to the principal that submitted the command.
     pub fn audit(
         &mut self,
         what: &'static str,
@@ -282,7 +294,7 @@ impl<'a> Transaction<'a> {
         });
     }
 
-    /// Records attempts that were refused.
+    /// Adds `count` attempts that `rule` rejected to the audit log.
     pub fn audit_rejections(&mut self, note: PendingAuditRecord, rule: String, count: u64) {
         self.journal.rejected_attempts.push((note, rule, count));
     }

@@ -1,8 +1,9 @@
-//! The upkeep table: the settings that a service declares for its PostgreSQL servers, and the work that
-//! operators asked for.
+//! The maintenance table: the settings that a service declares for its PostgreSQL servers, and the
+//! restart, reload or reinit that an operator has requested.
 //!
-//! No safety rests on it. An agent does its work only as far as its directive allows, and the primary's role
-//! changes by a switchover like any other. [`super::permits`] keeps the work from stopping writes.
+//! No safety property depends on this table. An agent performs maintenance only as far as its
+//! assigned role allows, and the primary changes only through an ordinary switchover.
+//! [`super::permits`] prevents maintenance from stopping an instance that commits depend on.
 
 use std::collections::BTreeSet;
 
@@ -26,31 +27,33 @@ use crate::role::{MaintenanceKind, RestartTurn};
 use crate::spec::{ServiceSettings, ServiceSpec};
 use crate::time::WallMs;
 
-/// What is kept of one service beside its declaration and its role.
+/// The database settings, the current maintenance task and the disruption permit of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Maintenance {
-    /// Parameters, access rules, tags.
+    /// The declared PostgreSQL parameters, access rules and tags.
     #[n(0)]
     pub settings: ServiceSettings,
-    /// Revision of their last change; 0: there were never any.
+    /// Revision of the last change to `settings`, or 0 if none were ever declared.
     #[n(1)]
     pub declared: Revision,
-    /// The newest work.
+    /// The most recent restart, reload or reinit, even if it has ended.
     #[n(2)]
     pub work: Option<MaintenanceTask>,
-    /// The one voluntary disruption that may happen now.
+    /// The permit for the one voluntary disruption, such as a restart, that may happen now.
     #[n(3)]
     #[serde(skip)]
     pub permit: Option<Permit>,
 }
 
 impl Maintenance {
-    /// The work that goes on. The row also keeps work that has ended.
+    /// Returns the maintenance task that is in progress, or `None` if the most recent task has
+    /// ended.
     pub fn running_task(&self) -> Option<&MaintenanceTask> {
         self.work.as_ref().filter(|work| work.end.is_none())
     }
 
-    /// The work that `instance` is to do now.
+    /// Returns the maintenance task that `instance` should perform now: it is the instance's turn,
+    /// and the instance has a permit if one is required.
     pub fn task_for(
         &self,
         instance: &InstanceName,
@@ -63,7 +66,7 @@ impl Maintenance {
         })
     }
 
-    /// Whether `instance` has the permit for `purpose`.
+    /// Returns true if `instance` holds the service's disruption permit for `purpose`.
     pub fn has_permit(
         &self,
         instance: &InstanceName,
@@ -74,69 +77,74 @@ impl Maintenance {
     }
 }
 
-/// One piece of work.
+/// A restart, reload or reinit that an operator has requested for some instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct MaintenanceTask {
-    /// Revision that began it: its id.
+    /// The task's id, which is the revision of the log entry that began it.
     #[n(0)]
     pub id: Revision,
-    /// What is to be done.
+    /// Whether the instances are restarted, reloaded or reinitialized.
     #[n(1)]
     pub kind: MaintenanceKind,
-    /// Where.
+    /// The instances on which the task must run.
     #[n(2)]
     pub instances: BTreeSet<InstanceName>,
-    /// Where it is done.
+    /// The instances on which the task has completed.
     #[n(3)]
     pub done: BTreeSet<InstanceName>,
-    /// Whose turn it is.
+    /// Whether the standbys or the primary restart next.
     #[n(4)]
     pub turn: RestartTurn,
-    /// The principal that asked for it.
+    /// The principal that requested the task.
     #[n(5)]
     pub by: String,
-    /// Why.
+    /// The reason that the requester gave.
     #[n(6)]
     pub reason: Reason,
-    /// When, for people.
+    /// Wall-clock time of the request. For display only.
     #[n(7)]
     pub at: WallMs,
-    /// How it ended; `None`: it goes on.
+    /// How the task ended, or `None` while it is in progress.
     #[n(8)]
     pub end: Option<Reason>,
-    /// `None`: it began below the feature level of permits.
+    /// Whether the check that an instance can be stopped without blocking writes is enforced or
+    /// overridden. `None` if the task needs no permits, because it began below `PERMITS_LEVEL` or
+    /// the service follows an external primary.
     #[n(9)]
     #[serde(skip)]
     pub check: Option<StopCheckMode>,
-    /// The obstacle that holds it up. Newer work may then replace it.
+    /// The reason why the task is blocked, if it is. A new task may replace a blocked one.
     #[n(10)]
     #[serde(skip)]
     pub waits_for: Option<Reason>,
 }
 
-/// Whether the stop check binds a piece of work.
+/// Whether a maintenance task must pass the stop check, which verifies that the service can still
+/// accept writes without the instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum StopCheckMode {
-    /// It binds.
+    /// The stop check is enforced.
     #[n(0)]
     Binds,
-    /// An operator has overridden it for this epoch.
+    /// An operator has overridden the stop check while the primary of this epoch is in office.
     #[n(1)]
     Overridden(#[n(0)] Epoch),
 }
 
 impl MaintenanceTask {
-    /// Whether each instance needs a permit for it.
+    /// Returns true if each instance needs a disruption permit before it performs this task.
     pub fn needs_permit(&self) -> bool {
         self.check.is_some() && self.kind != MaintenanceKind::Reload
     }
 
-    /// Whether an operator has overridden the stop check for the present primary.
+    /// Returns true if an operator has overridden, for the current primary's epoch, the check that
+    /// stopping an instance does not block writes.
     pub fn is_stop_check_overridden(&self, role: &ServiceRole) -> bool {
         self.check == Some(StopCheckMode::Overridden(role.epoch))
     }
 
-    /// Whether it is the turn of `instance`. [`Upkeep::work_for`] also asks for the permit.
+    /// Returns true if it is the turn of `instance` to perform this task. Unlike
+    /// [`Maintenance::task_for`], this does not check for a disruption permit.
     pub fn is_turn_of(&self, instance: &InstanceName, holder: Option<&InstanceName>) -> bool {
         let is_primary = holder == Some(instance);
         let turn = match self.kind {
@@ -144,7 +152,8 @@ impl MaintenanceTask {
             MaintenanceKind::Reinit { .. } => !is_primary,
             MaintenanceKind::Restart { .. } => match self.turn {
                 RestartTurn::Undecided => false,
-                // Copies of an outside primary have no lock that would order them.
+                // Standbys of an external primary have no lock that serializes their restarts, so
+                // restart them in name order.
                 RestartTurn::Standbys if holder.is_none() => {
                     self.remaining_instances().next() == Some(instance)
                 }
@@ -158,7 +167,7 @@ impl MaintenanceTask {
             && !self.done.contains(instance)
     }
 
-    /// The instances that are not done yet.
+    /// Returns the instances on which the task has not completed yet.
     pub fn remaining_instances(&self) -> impl Iterator<Item = &InstanceName> {
         self.instances.difference(&self.done)
     }
@@ -168,7 +177,8 @@ pub(super) fn row_or_default(tx: &Transaction<'_>, name: &ServiceName) -> Mainte
     tx.tables().maintenance().get(name).map(|row| Maintenance::clone(row)).unwrap_or_default()
 }
 
-/// The stored settings, and those after a declaration of `spec` with `settings`.
+/// Returns the service's stored settings, and the settings that it would have after declaring
+/// `spec` with `settings`.
 pub(super) fn stored_and_new_settings(
     rows: &Tables,
     spec: &ServiceSpec,
@@ -181,7 +191,7 @@ pub(super) fn stored_and_new_settings(
     (stored, after)
 }
 
-/// Replaces the settings. Returns whether they were others.
+/// Replaces the service's database settings. Returns true if they changed.
 pub(super) fn set_settings(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -195,7 +205,8 @@ pub(super) fn set_settings(
     differs
 }
 
-/// Instances that are gone have neither settings nor work.
+/// Removes instances that are no longer declared from the settings and from the running maintenance
+/// task.
 pub(super) fn remove_undeclared_instances(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     let Some(was) = tx.tables().maintenance().get(&spec.name).cloned() else { return };
     let mut now = Maintenance::clone(&was);
@@ -216,7 +227,7 @@ fn finish_if_complete(work: &mut MaintenanceTask) {
     }
 }
 
-/// The service goes, and this with it.
+/// Deletes the maintenance row of a service that is being deleted.
 pub(super) fn remove_row(tx: &mut Transaction<'_>, name: &ServiceName) {
     if tx.tables().maintenance().contains_key(name) {
         tx.set_maintenance(name, None);
@@ -244,14 +255,15 @@ pub(super) fn begin(
     }
     super::cutover::check_no_open_cutover(tx.tables(), name)?;
     let mut row = row_or_default(tx, name);
-    // Work that waits must not block the repair that it waits for.
+    // A blocked task may be replaced. Otherwise it would prevent the repair that it is waiting for.
     if let Some(open) = row.running_task().filter(|open| open.waits_for.is_none()) {
         let by = reason!(work_under_way, kind = open.kind.name(), id = open.id);
         let (what, name) = ("service".to_owned(), name.to_string());
         return Err(Rejection::InUse { what, name, by });
     }
     let roles = tx.tables().roles().get(name).cloned();
-    // No commit waits for a copy of an outside primary, so its work needs no permit.
+    // No commit waits for the standbys of an external primary, so their maintenance needs no
+    // permit.
     let follows = tx.tables().external_primary(name).is_some();
     if matches!(kind, MaintenanceKind::Reinit { .. }) {
         if instances.len() != 1 {
@@ -297,7 +309,9 @@ pub(super) fn begin(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Below the level of permits, the sync set alone says whether commits would wait for the clone.
+/// Checks that the instance may be cloned again: the service has a primary, and the instance is
+/// neither that primary nor quarantined. Below `PERMITS_LEVEL`, this also rejects a synchronous
+/// standby without which commits would block.
 fn check_reinit_allowed(
     roles: Option<&ServiceRole>,
     instances: &BTreeSet<InstanceName>,
@@ -345,7 +359,8 @@ pub(super) fn task_not_running(name: &ServiceName, id: Revision) -> Rejection {
     Rejection::NotFound { what: "open work".to_owned(), name: format!("{name}/{id}") }
 }
 
-/// The leader records why the work waits.
+/// Records why a maintenance task is blocked. An empty reason clears the block. Only a coordinator
+/// may submit this command.
 pub(super) fn set_blocker(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -373,7 +388,8 @@ pub(super) fn set_blocker(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// The cluster saw that instances are done, or another turn begins.
+/// Records the progress that the Raft leader has observed: which instances have completed the task,
+/// and whose turn is next.
 pub(super) fn advance(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -405,7 +421,9 @@ pub(super) fn advance(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Work on copies has no permits, so it must not go on beside a primary.
+/// Aborts the running maintenance task when the service takes over from an external primary. That
+/// task runs without disruption permits, so it must not continue once the service has its own
+/// primary.
 pub(in crate::state) fn abort_at_takeover(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -418,7 +436,7 @@ pub(in crate::state) fn abort_at_takeover(
     Ok(())
 }
 
-/// Gives work up. What is done stays done.
+/// Aborts a maintenance task. Steps that have already completed are not undone.
 pub(super) fn abort(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

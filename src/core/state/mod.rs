@@ -1,32 +1,45 @@
-//! The replicated state machine: `apply(entry) -> Applied`, total and deterministic.
+//! The replicated state machine, which every coordinator builds by applying the entries of the Raft
+//! log. `apply` accepts any bytes and always returns a result.
 //!
-//! It must never read a clock, randomness, the environment, or anything else that two replicas
-//! could see differently: replicas that applied the same entries are byte-equal (S9). A release that
-//! changes a result, or the code of a [`Reason`](crate::reason::Reason), must switch on the feature level
-//! ([`version`]).
+//! Coordinators that applied the same entries must have byte-identical state: the deterministic
+//! state machine rule (S9). This code therefore never reads a clock, random numbers, the
+//! environment, or anything else that could differ between coordinators. A release that changes the
+//! result of an entry, or the code of a [`Reason`](crate::reason::Reason), must make that change
+//! depend on the cluster's feature level (see [`version`]).
+//!
+//! An entry passes through these steps:
 //!
 //! ```text
-//! bytes -> version -> envelope -> lane -> body -> handler(Draft) -> invariants -> stands
-//!            |           |         |       |            |               |          audit, hash,
-//!            refused    poison  as before poison   refused (clean)   poison:       revision,
-//!                                                                   rolled back    effects
+//! step                       possible early exit
+//! 1. check the version       rejected: the feature level is too low
+//! 2. decode the envelope     poisoned: the entry is unreadable
+//! 3. deduplicate             a retry gets the stored reply
+//! 4. decode the command      poisoned: the command is unreadable
+//! 5. run the handler         rejected: nothing was written
+//! 6. check the invariants    poisoned: the writes are rolled back
+//! 7. commit the audit records, the hash, the revision and the effects
 //! ```
 //!
-//! # Map
+//! # Modules
 //!
-//! - `tables` lists the tables, `table` is one of them, and `index` has their indexes. `journal` is the only
-//!   way to write rows, and to undo a write.
-//! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
-//!   handlers.
-//! - `declare` changes a declaration, [`allowance`] guards it, and [`bindings`] limit who may touch what.
-//! - [`operations`] one record for each operation of any kind; [`approvals`] the approval requests of any
-//!   kind.
-//! - [`upkeep`] restarts and clones; [`permits`] the stop check, and the permit of each voluntary disruption.
-//! - `apply` the way of one entry, and `dispatch` the handler of each command; [`invariants`] what must be
-//!   true after it; `hash` the rolling hash.
-//! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
-//! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
-//! - `numbered` the encoding of rows and commands; [`legacy`] the positional formats of older feature levels.
+//! - `tables` lists the tables, `table` implements one table, and `index` maintains the indexes.
+//!   Every write and every rollback goes through `journal`.
+//! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`] and [`election`] each define a
+//!   row type and its command handlers.
+//! - `declare` changes a service's declaration, [`change_approval`] requires approval for dangerous
+//!   changes, and [`bindings`] limits an identity to certain services and elections.
+//! - [`operations`] keeps one record for each operation, and [`approvals`] handles approval
+//!   requests of every kind.
+//! - [`maintenance`] tracks restarts and clones. [`permits`] checks that stopping an instance is
+//!   safe, and issues the permit for each voluntary disruption.
+//! - `apply` processes one entry, `dispatch` selects the handler, [`invariants`] checks the result,
+//!   and `hash` computes the rolling hash.
+//! - `dedup` stores replies for retries. [`audit`] is the hash-chained audit log, and `refusals`
+//!   limits how many rejected attempts that log lists.
+//! - [`snapshot`] serializes the state, and [`version`] decides which entries and snapshots may be
+//!   read.
+//! - `cbor_codec` is the CBOR encoding of rows and commands, and [`legacy`] has the positional
+//!   formats of older feature levels.
 
 pub mod alerts;
 mod apply;
@@ -92,20 +105,23 @@ use self::session::SessionRow;
 use self::tables::Tables;
 use self::version::{FEATURE_LEVEL, VersionBarrier};
 
-/// Key of the partitions table.
+/// Key of the partitions table: the service and the partition's name.
 pub type PartitionKey = (ServiceName, PartitionName);
 
-/// Key of the operations table: the service and the revision that began the operation.
+/// Key of the operations table: the service, and the revision (Raft log index) of the entry that
+/// began the operation.
 pub type OperationKey = (ServiceName, Revision);
 
-/// The whole replicated state of a cluster at one revision.
+/// The complete replicated state of a cluster after applying the Raft log up to one revision (log
+/// index).
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct ReplicatedState {
     #[n(0)]
     revision: Revision,
     #[cbor(n(1), with = "minicbor::bytes")]
     hash: [u8; 16],
-    /// Wall clock of the newest entry, for records of entries that carry none.
+    /// Wall-clock time of the newest entry that had a timestamp. Audit records use it for entries
+    /// without one, such as membership changes.
     #[n(2)]
     at: WallMs,
     #[n(3)]
@@ -121,55 +137,59 @@ pub struct ReplicatedState {
 }
 
 impl ReplicatedState {
-    /// Revision of the last entry applied; 0 when there was none.
+    /// Returns the revision (Raft log index) of the last applied entry, or 0 if no entry was
+    /// applied.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Which life the cluster is in; counter 0 before `Bootstrap`.
+    /// Returns the cluster incarnation, which changes with each restore or recovery of the
+    /// coordinators. Its counter is 0 before `Bootstrap`.
     pub fn incarnation(&self) -> Incarnation {
         self.tables.cluster().incarnation
     }
 
-    /// The feature level of the cluster.
+    /// Returns the cluster's feature level: the newest entry format that every coordinator can
+    /// read.
     pub fn feature_level(&self) -> u32 {
         self.cluster().feature_level
     }
 
-    /// The cluster row.
+    /// Returns the row with the cluster-wide settings and membership.
     pub fn cluster(&self) -> &ClusterRow {
         self.tables.cluster()
     }
 
-    /// Open sessions.
+    /// Returns all open sessions by id.
     pub fn sessions(&self) -> &BTreeMap<SessionId, SessionRow> {
         self.tables.sessions()
     }
 
-    /// The longest ttl of an open session, in milliseconds; 0 without any.
+    /// Returns the longest TTL of any open session in milliseconds, or 0 if no session is open.
     pub fn longest_ttl_ms(&self) -> u64 {
         self.sessions().values().map(|session| session.ttl_ms).max().unwrap_or(0)
     }
 
-    /// In a new life: grants wait for leases of the life before with a ttl of so many milliseconds; 0:
-    /// they do not.
+    /// Returns the TTL in milliseconds that the cluster must wait out after a restore before it
+    /// grants any lease, so that older leases expire first. Returns 0 if grants are not delayed.
     pub fn grant_delay_ms(&self) -> u64 {
         self.cluster().grants_held_ms
     }
 
-    /// How long a ttl, in milliseconds, a new life that begins with this state waits out by default
-    /// before it grants anything.
+    /// Returns the default TTL in milliseconds that a cluster restored from this state would wait
+    /// out before it grants any lease.
     pub fn restore_grant_delay_ms(&self) -> u64 {
         cluster::restore_grant_delay_ms(&self.tables)
     }
 
-    /// Whether this state has passed the entry that opened `session`: then, without a row in
-    /// [`Self::sessions`], it is closed for good, since ids are revisions and never come back.
+    /// Returns true if the entry that would have opened `session` has been applied. If such a
+    /// session is missing from [`Self::sessions`], it is closed permanently, because a session id
+    /// is a log revision and is never reused.
     pub fn has_applied_session_open(&self, session: SessionId) -> bool {
         session.0 <= self.revision.0
     }
 
-    /// Elections whose names begin with `prefix` and are above `after`, in order of their names.
+    /// Returns the elections whose names begin with `prefix` and sort after `after`, in name order.
     pub fn elections_with_prefix<'a>(
         &'a self,
         prefix: &'a str,
@@ -182,7 +202,7 @@ impl ReplicatedState {
             .map(|(name, row)| (name, row.as_ref()))
     }
 
-    /// The partitions of one service, in order of their names.
+    /// Returns the partitions of one service, in name order.
     pub fn partitions_of<'a>(
         &'a self,
         service: &'a ServiceName,
@@ -190,15 +210,17 @@ impl ReplicatedState {
         self.tables.partitions_of(service)
     }
 
-    /// The longest ttl that renewals of the role whose lease is `session` have named in its epoch, in
-    /// milliseconds; `None`: it is the lease of none, or none was named.
+    /// For a session that is the lease of a service's primary, returns the longest TTL in
+    /// milliseconds that the primary's renewals have reported in the current epoch. Returns `None`
+    /// if the session is not such a lease, or if no renewal has reported a TTL yet.
     pub fn longest_ttl_of_lease(&self, session: SessionId) -> Option<u64> {
         let service = self.tables.service_leased_by(session)?;
         let last = self.holders().get(service)?.renewal.as_ref()?;
         (last.epoch == self.roles().get(service)?.epoch).then_some(last.ttl_ms)
     }
 
-    /// The policy that binds a service (C7).
+    /// Returns the policy that currently applies to a service. Under the safer policy rule (C7), it
+    /// can differ from the declared policy until the primary confirms the change in a renewal.
     pub fn policy_in_force(&self, service: &ServiceName) -> Option<Policy> {
         let declared = &self.services().get(service)?.spec.policy;
         let holder_row = self.holders().get(service);
@@ -210,7 +232,7 @@ impl ReplicatedState {
         )
     }
 
-    /// The operations of one service, oldest first.
+    /// Returns the failovers and switchovers of one service, oldest first.
     pub fn operations_of<'a>(
         &'a self,
         service: &'a ServiceName,
@@ -218,49 +240,54 @@ impl ReplicatedState {
         self.tables.operations_of(service)
     }
 
-    /// Elections that `session` leads or waits in, in order of their names.
+    /// Returns the elections in which `session` is the leader or a waiting candidate, in name
+    /// order.
     pub fn elections_of(&self, session: SessionId) -> &[ElectionName] {
         self.tables.elections_of(session)
     }
 
-    /// Elections whose holder has not yet named its grant (C8); the candidates for `ExpireGrants`.
+    /// Returns the elections whose winner has not yet confirmed its win, as the grant confirmation
+    /// rule (C8) requires. `ExpireGrants` may revoke these grants.
     pub fn unconfirmed_elections(&self) -> &BTreeSet<ElectionName> {
         self.tables.unconfirmed_elections()
     }
 
-    /// How many client lanes are remembered.
+    /// Returns the number of clients whose last reply is stored to deduplicate retries.
     pub fn cached_reply_count(&self) -> usize {
         self.reply_cache.len()
     }
 
-    /// The newest audit records and the end of their chain.
+    /// Returns the newest audit records and the head of their hash chain.
     pub fn audit(&self) -> &AuditLog {
         &self.audit
     }
 
-    /// Hash over everything applied so far; equal on replicas at the same revision (S9).
+    /// Returns the hash over all entries applied so far and their results. Under the deterministic
+    /// state machine rule (S9), it is equal on all coordinators at the same revision.
     pub fn rolling_hash(&self) -> [u8; 16] {
         self.hash
     }
 
-    /// Hash over the whole state, made anew: for tests and for a deep comparison of nodes.
+    /// Computes a hash over a full snapshot of the state, for tests and for a thorough comparison
+    /// of coordinators.
     pub fn full_hash(&self) -> [u8; 16] {
         xxhash_rust::xxh3::xxh3_128(&self.encode_snapshot()).to_le_bytes()
     }
 
-    /// Says that this binary is too old to apply anything more; see [`version`]. The shell must
-    /// look after every entry and after every snapshot, and stop the node.
+    /// Returns `Some` if this binary is too old for the cluster's feature level and cannot apply
+    /// further entries (see [`version`]). The caller must check this after every entry and every
+    /// snapshot, and then stop the coordinator.
     pub fn version_barrier(&self) -> Option<VersionBarrier> {
         let cluster_level = self.cluster().feature_level;
         (cluster_level > FEATURE_LEVEL)
             .then_some(VersionBarrier { cluster_level, binary_level: FEATURE_LEVEL })
     }
 
-    /// Checks every invariant of every row. Costs a pass over everything and a copy of it: for
-    /// tests, the simulator, and a node that is asked to check itself.
+    /// Checks every invariant of every row. This scans and copies the whole state, so it is meant
+    /// for tests, the simulator and a requested self-check of a coordinator.
     ///
     /// # Errors
-    /// [`Broken`] names the rule and the row.
+    /// [`InvariantViolation`] identifies the violated invariant and the row.
     pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
         invariants::check_all(&self.tables)
     }

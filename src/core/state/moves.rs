@@ -1,7 +1,9 @@
-//! Moves: evacuations of an area, and failbacks to it (docs/adr/0021).
+//! Tracks *moves*: evacuations of all primaries from a zone or region, and failbacks that return
+//! them (docs/adr/0021).
 //!
-//! No safety rests on this table: each step is an ordinary operation with its own proofs. A row holds no
-//! list of what is left. A service is done when its primary is outside the area, whatever moved it.
+//! No safety property depends on this table, because each step is an ordinary switchover or
+//! failover with its own safety checks. A row does not list the remaining services. A service
+//! counts as evacuated when its primary is outside the zone or region, whatever moved it there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,25 +24,25 @@ use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::FenceKind;
 use crate::time::WallMs;
 
-/// A region, a zone, or a zone of one region.
+/// A failure domain: a region, a zone, or a zone within a specific region.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Area {
-    /// Empty: any.
+    /// The region's name. An empty string matches any region.
     #[n(0)]
     pub region: String,
-    /// Empty: any.
+    /// The zone's name. An empty string matches any zone.
     #[n(1)]
     pub zone: String,
 }
 
 impl Area {
-    /// Whether something there is inside.
+    /// Returns true if the locality `at` lies within this zone or region.
     pub fn contains(&self, at: &Locality) -> bool {
         let is = |required: &str, found: &str| required.is_empty() || required == found;
         is(&self.region, &at.region) && is(&self.zone, &at.zone)
     }
 
-    /// Whether some place can be in both.
+    /// Returns true if some locality could lie within both areas.
     pub fn overlaps(&self, other: &Self) -> bool {
         let meet = |one: &str, two: &str| one.is_empty() || two.is_empty() || one == two;
         meet(&self.region, &other.region) && meet(&self.zone, &other.zone)
@@ -59,47 +61,50 @@ impl fmt::Display for Area {
 
 fields_as_text!(Area);
 
-/// Which way the primaries go.
+/// Whether primaries leave a zone or region or return to it, and by which method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MoveKind {
-    /// Out of the area, by switchovers.
+    /// Evacuate the area using switchovers only.
     #[n(0)]
     Planned,
-    /// Out of the area, by a failover where the primary is silent.
+    /// Evacuate the area, using a failover for each primary that is unresponsive.
     #[n(1)]
     Forced,
-    /// Back to where an evacuation took them from, by switchovers.
+    /// Return the primaries to the area from which they were evacuated, using switchovers.
     #[n(2)]
     Failback,
 }
 
-/// What an operator asks for.
+/// An operator's request for an evacuation or a failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct MoveRequest {
-    /// Which way.
+    /// Whether this is a planned evacuation, a forced evacuation or a failback.
     #[n(0)]
     pub kind: MoveKind,
-    /// The area that is left, or returned to.
+    /// The zone or region that the primaries leave, or return to in a failback.
     #[n(1)]
     pub area: Area,
-    /// The region that an evacuation goes to; empty: the nearest instance outside.
+    /// The destination region of an evacuation. If empty, each service uses its nearest instance
+    /// outside the evacuated area.
     #[n(2)]
     pub to_region: String,
-    /// How many switchovers run at the same time.
+    /// Maximum number of switchovers that run concurrently.
     #[n(3)]
     pub parallel: u32,
-    /// Why.
+    /// The reason that the operator gave.
     #[n(4)]
     pub reason: String,
 }
 
-/// What the reason of each operation begins with that leaves `area`. A failback finds its services by that.
+/// Returns the prefix of the reason of every operation that evacuates `area`. A failback uses this
+/// prefix to find the services that it must move back.
 pub fn evacuation_reason_prefix(area: &Area) -> String {
     format!("evacuation of {area}: ")
 }
 
 impl MoveRequest {
-    /// The reason of each of its operations.
+    /// Returns the reason to record on each switchover or failover of this move: the operator's
+    /// reason, prefixed with the kind of move and the area.
     pub fn operation_reason(&self) -> String {
         match self.kind {
             MoveKind::Failback => format!("failback to {}: {}", self.area, self.reason),
@@ -109,10 +114,10 @@ impl MoveRequest {
         }
     }
 
-    /// Checks it against the places of all instances.
+    /// Validates the request against `places`, the localities of all declared instances.
     ///
     /// # Errors
-    /// The field, what is wrong with it, and the fix.
+    /// Returns a rejection with the invalid field, the problem and a suggested fix.
     pub fn validate<'a>(
         &self,
         places: impl Iterator<Item = &'a Locality>,
@@ -151,61 +156,67 @@ impl MoveRequest {
     }
 }
 
-/// A refusal names at most so many zones.
+/// Maximum number of existing zones that the error message for an invalid area or destination
+/// lists.
 const MAX_LISTED_ZONES: usize = 24;
 
-/// One evacuation or failback.
+/// The state of one evacuation or failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct MoveRow {
-    /// What was asked for last.
+    /// The most recent operator request for this move.
     #[n(0)]
     pub wish: MoveRequest,
-    /// The principal that asked. It is the requester of each operation.
+    /// The principal that requested the move. It is recorded as the requester of each switchover
+    /// and failover.
     #[n(1)]
     pub by: String,
-    /// When, for people.
+    /// Wall-clock time of the request. For display only.
     #[n(2)]
     pub at: WallMs,
-    /// The revision that began the newest round. A round tries each service once.
+    /// Revision of the log entry that began the current round. A round tries to move each service
+    /// once.
     #[n(3)]
     pub round: Revision,
-    /// The operations of this round.
+    /// The id of the operation that the current round has started for each service.
     #[n(4)]
     pub begun: BTreeMap<ServiceName, Revision>,
-    /// Services that stay where they are.
+    /// Services that an operator has excluded from the move.
     #[n(5)]
     pub skipped: BTreeSet<ServiceName>,
-    /// How the round ended; `None`: it goes on.
+    /// Why the current round ended, or `None` while it is running.
     #[n(6)]
     pub end: Option<Reason>,
-    /// The area is closed: failovers and the leadership of the nodes avoid it.
+    /// True while the area is closed: failovers avoid promoting instances in it, and Raft
+    /// leadership avoids its coordinators.
     #[n(7)]
     pub closes: bool,
 }
 
-/// What is done to a move.
+/// A command that controls an existing evacuation or failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MoveControl {
-    /// The leader has nothing more to begin in this round.
+    /// Ends the given round, because the Raft leader has no more operations to start in it.
     #[n(0)]
     EndRound(#[n(0)] Revision),
-    /// No further service moves, and the area is open again. Nothing moves back.
+    /// Stops moving services and reopens the area. Primaries that have already moved stay where
+    /// they are.
     #[n(1)]
     Abort,
-    /// This service stays.
+    /// Excludes this service from the move.
     #[n(2)]
     Skip(#[n(0)] ServiceName),
 }
 
 impl ReplicatedState {
-    /// Whether an evacuation has closed this place.
+    /// Returns true if `place` lies in a zone or region that an evacuation has closed.
     pub fn is_in_evacuated_area(&self, place: &Locality) -> bool {
         self.moves().values().any(|row| row.closes && row.wish.area.contains(place))
     }
 }
 
-/// The same wish again begins another round of its move. A failback opens the area, and a forced evacuation
-/// ends what runs there.
+/// Begins an evacuation or a failback. Repeating a request whose round has ended begins another
+/// round of the same move. A failback reopens the area, and a forced evacuation ends other running
+/// moves that overlap its area.
 pub(super) fn begin(tx: &mut Transaction<'_>, request: MoveRequest) -> Result<Reply, Rejection> {
     let rows = tx.tables();
     request.validate(
@@ -261,7 +272,8 @@ pub(super) fn begin(tx: &mut Transaction<'_>, request: MoveRequest) -> Result<Re
     Ok(Reply::Done { revision: id })
 }
 
-/// A step that was on its way while its move was given up is refused here.
+/// Starts the switchover or failover of one service in a move. The step is rejected if its round
+/// has ended meanwhile, for example because an operator aborted the move.
 pub(super) fn move_service(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -339,7 +351,8 @@ pub(super) fn control_move(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// A move in a backup says nothing about today, and must not go on after a restore.
+/// Deletes all moves when a new cluster incarnation begins. A move found in a backup is outdated
+/// and must not resume after the restore.
 pub(super) fn clear_after_restore(tx: &mut Transaction<'_>) {
     for id in tx.tables().moves().keys().copied().collect::<Vec<_>>() {
         tx.set_move(&id, None);

@@ -1,5 +1,8 @@
-//! The partitions of active-active services without sites: which instance owns which partition, under which
-//! epoch. The caller does the hand-over itself. [`super::pair`] has the partitions that Regent runs.
+//! Tracks which instance owns each partition of an active-active service, and under which epoch.
+//!
+//! This table is for services whose application transfers the data and the writes itself, so Regent
+//! only records the assignment. For the partitions of two-site databases, whose handovers Regent
+//! performs, see [`super::pair`].
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -12,13 +15,14 @@ use crate::reply::{Rejection, Reply};
 use crate::spec::TopologyKind;
 use crate::state::legacy::sentences::reason_at_level;
 
-/// One partition.
+/// The ownership of one partition of an active-active service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Partition {
-    /// Epoch of the last assignment, to an owner or to none (S3: only rises).
+    /// Epoch of the last assignment, including one that removed the owner. Under the monotonic
+    /// epoch rule (S3), it only increases.
     #[n(0)]
     pub epoch: Epoch,
-    /// The present owner.
+    /// The instance that owns the partition, or `None` if the partition is unassigned.
     #[n(1)]
     pub owner: Option<InstanceName>,
     /// Revision of the last change.
@@ -26,9 +30,9 @@ pub struct Partition {
     pub changed: Revision,
 }
 
-/// Gives a partition to `to` under a new epoch, if `seen` is still its epoch. Taking it from its
-/// owner without a new owner is an assignment too, and has an epoch of its own. So a caller that
-/// saw only the owner's epoch cannot assign over it.
+/// Assigns a partition to the instance `to` under a new epoch, provided that its current epoch is
+/// still `seen`. Removing the owner (`to` is `None`) also creates a new epoch, so a caller that saw
+/// only the former owner's epoch cannot overwrite the removal.
 pub(super) fn assign(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -65,7 +69,7 @@ pub(super) fn assign(
     let outcome = reason!(partition_assigned, from, to = owner, epoch);
     tx.set_partition(&key, Some(Partition { epoch, owner: to, changed: tx.revision }));
     tx.audit("partition.assigned", &format!("{name}/{partition}"), "", &outcome);
-    // The owner acts under the epoch, so the answer names it.
+    // Include the epoch in the reply, because the new owner needs it as its fencing token.
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 

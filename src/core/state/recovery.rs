@@ -1,6 +1,8 @@
-//! The targets of each tier, and the outages of each service against them (docs/drills.md).
+//! Stores the recovery targets (RTO, RPO and availability) of each service tier, and the outage
+//! history that is measured against them (docs/drills.md).
 //!
-//! These are figures for people, on wall clocks. No decision rests on them.
+//! These figures are based on wall clocks and are only reported to operators. No failover decision
+//! depends on them.
 
 use std::collections::VecDeque;
 
@@ -26,109 +28,119 @@ use crate::role::observe::DiscardedCommits;
 use crate::spec::{LAST_TIER, ServiceSpec};
 use crate::time::WallMs;
 
-/// 100 %.
+/// 100% availability, in parts per million.
 pub const FULL_AVAILABILITY_PPM: u32 = 1_000_000;
-/// The measured losses that a service keeps. One failover can rewind each instance.
+/// Maximum number of data loss measurements kept per service. It depends on the instance limit,
+/// because one failover can rewind every instance.
 const MAX_LOSSES: usize = 2 * MAX_INSTANCES;
 
-/// What the services of a tier have to meet; `None`: anything.
+/// The recovery targets that all services of one tier should meet. A field that is `None` sets no
+/// target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TierTargets {
-    /// For each outage, and for drills that name none.
+    /// The RTO and RPO for each outage, and for drills that specify no targets of their own.
     #[n(0)]
     pub recovery: RecoveryTargets,
-    /// The share of the time with a primary that takes writes, in parts per million.
+    /// The required fraction of time in which a primary accepts writes, in parts per million.
     #[n(1)]
     pub availability_ppm: Option<u32>,
-    /// The longest time since a drill has passed.
+    /// Maximum time since the last successful drill, in milliseconds.
     #[n(2)]
     pub max_drill_age_ms: Option<u64>,
 }
 
-/// One time without a primary that takes writes.
+/// A period in which a service had no primary that accepted writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Outage {
-    /// From the last good report of the primary, until writes were taken again.
+    /// The period from the primary's last healthy report until writes were accepted again.
     #[n(0)]
     pub span: TimeSpan,
-    /// When the leader knew of it.
+    /// The time at which the Raft leader detected the outage.
     #[n(1)]
     pub detected_at: WallMs,
-    /// The primary before.
+    /// The instance that was the primary when the outage began.
     #[n(2)]
     pub from: InstanceName,
-    /// A verdict, a condition, `switchover`, `drill` or `cutover`.
+    /// The cause: the name of a failure verdict or a health condition, or one of `switchover`,
+    /// `drill` and `cutover`.
     #[n(3)]
     pub cause: String,
-    /// The operation that ended it.
+    /// Id of the operation that ended the outage, if an operation did.
     #[n(4)]
     pub operation: Option<Revision>,
-    /// The bound of its loss; `None`: there is none.
+    /// Upper bound on the lost writes, in milliseconds. `None` if no bound is known.
     #[n(5)]
     pub lost_ms: Option<u64>,
-    /// The part of it in windows of maintenance. `apply` computes that.
+    /// Milliseconds of the outage that fell within maintenance windows. The state machine computes
+    /// this value when it records the outage.
     #[n(6)]
     pub planned_ms: u64,
-    /// The part of it in which an approval request waited; `None`: no part. `apply` computes that too.
+    /// Milliseconds of the outage spent waiting for an approval, or `None` if there was no such
+    /// wait. The state machine computes this value when it records the outage.
     #[n(7)]
     #[serde(skip)]
     pub approval_ms: Option<u64>,
 }
 
 impl Outage {
-    /// Whether an operator or a drill has asked for the work that caused it.
+    /// Returns true if a switchover, a drill or a cutover caused the outage, rather than a failure.
     pub fn is_intended(&self) -> bool {
         ["switchover", "drill", "cutover"].contains(&self.cause.as_str())
     }
 }
 
-/// The past of one service.
+/// The history of one service's outages, data losses and drills.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct OutageHistory {
-    /// The newest outages, the oldest first. They do not overlap.
+    /// The most recent outages, oldest first. They never overlap.
     #[n(0)]
     pub outages: VecDeque<Outage>,
-    /// Outages until here were dropped for room.
+    /// Outages that ended at or before this time were dropped to keep the list within its size
+    /// limit.
     #[n(1)]
     pub forgotten_until: WallMs,
-    /// When a drill passed last.
+    /// Time of the last successful drill, or `None` if no drill has passed.
     #[n(2)]
     pub drilled_at: Option<WallMs>,
-    /// Since when leaders record its outages; `None` below feature level 18.
+    /// The time since which this service's outages have been recorded. `None` below feature level
+    /// 18.
     #[n(3)]
     #[serde(skip)]
     pub since: Option<WallMs>,
-    /// The newest measured losses, the oldest first.
+    /// The most recent data loss measurements, oldest first.
     #[n(4)]
     #[serde(skip)]
     pub losses: Option<Vec<MeasuredLoss>>,
-    /// The failovers that have left something open, the oldest first; `None` below feature level 19.
+    /// Failovers that still need an operator's attention because they waived fencing or may have
+    /// lost commits, oldest first. `None` below feature level 19.
     #[n(5)]
     #[serde(skip)]
     pub aftermath: Option<Vec<super::role::aftermath::FailoverAftermath>>,
 }
 
-/// The transactions that one instance had, and the next primary lacked.
+/// The transactions that one instance discarded in a rewind, because the new primary did not have
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct MeasuredLoss {
     /// The instance that was rewound.
     #[n(0)]
     pub instance: InstanceName,
-    /// The role change that left them behind; `None`: unknown.
+    /// Id of the failover or switchover that lost the transactions, or `None` if it is unknown.
     #[n(1)]
     pub operation: Option<Revision>,
-    /// What its agent has counted.
+    /// The discarded transactions, as counted by the instance's agent.
     #[n(2)]
     pub discarded: DiscardedCommits,
 }
 
 impl MeasuredLoss {
-    /// Whether both are counts of the same WAL on the same instance.
+    /// Returns true if both measurements describe the same rewind: the same instance and the same
+    /// point of WAL divergence.
     pub fn is_same_rewind(&self, other: &Self) -> bool {
         self.instance == other.instance && self.discarded.fork == other.discarded.fork
     }
 
-    /// The loss for the audit chain and the log.
+    /// Describes the loss in one sentence, for audit records and log messages.
     pub fn describe(&self) -> Reason {
         let (instance, DiscardedCommits { count, is_partial, kept_in, .. }) =
             (&self.instance, &self.discarded);
@@ -140,38 +152,41 @@ impl MeasuredLoss {
     }
 }
 
-/// One service against its targets, over a period.
+/// A service's availability over a reporting period, compared with the targets of its tier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AvailabilitySummary<'s> {
-    /// Those of its tier.
+    /// The targets of the service's tier.
     pub targets: TierTargets,
-    /// The outages that reach into the period.
+    /// The outages that overlap the reporting period.
     pub outages: Vec<&'s Outage>,
-    /// The measured losses of the service.
+    /// The service's retained data loss measurements, regardless of the reporting period.
     pub losses: &'s [MeasuredLoss],
-    /// Older outages of the period were dropped, so the figures are too good.
+    /// True if older outages of the period were dropped from the history, so that the figures
+    /// overstate availability.
     pub is_partial: bool,
-    /// Time without writes, outside of maintenance.
+    /// Milliseconds in which the service accepted no writes, excluding maintenance windows.
     pub down_ms: u64,
-    /// The part of the period in which outages were recorded.
+    /// Milliseconds of the reporting period during which outages were being recorded.
     pub observed_ms: u64,
-    /// The share of `observed_ms` beside `down_ms`.
+    /// The fraction of `observed_ms` that was not downtime, in parts per million.
     pub availability_ppm: u32,
-    /// The most that `down_ms` may be.
+    /// The error budget: the largest `down_ms` that meets the availability target. `None` if there
+    /// is no such target.
     pub budget_ms: Option<u64>,
-    /// The time since a drill has passed.
+    /// Milliseconds since the last successful drill, or `None` if no drill has passed.
     pub drill_age_ms: Option<u64>,
-    /// That is too long.
+    /// True if the tier requires regular drills, and none has passed recently enough.
     pub is_drill_due: bool,
 }
 
 impl ReplicatedState {
-    /// The newest measured losses of a service, the oldest first.
+    /// Returns the most recent data loss measurements of a service, oldest first.
     pub fn measured_losses(&self, service: &ServiceName) -> &[MeasuredLoss] {
         self.records().get(service).and_then(|row| row.losses.as_deref()).unwrap_or_default()
     }
 
-    /// A service against its targets, over a period that ends now.
+    /// Computes a service's availability over `period`, which must end at the current time, and
+    /// compares it with the targets of the service's tier.
     pub fn availability_summary(
         &self,
         spec: &ServiceSpec,
@@ -254,7 +269,8 @@ pub(super) fn history_of(tx: &Transaction<'_>, name: &ServiceName) -> OutageHist
     tx.tables().records().get(name).map(|row| OutageHistory::clone(row)).unwrap_or_default()
 }
 
-/// Time that is recorded already counts once, so a proposal may come twice.
+/// Appends an outage to the service's history. Time that an earlier outage already covers is
+/// trimmed off, so a duplicate proposal is harmless.
 pub(super) fn record_outage(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -274,8 +290,8 @@ pub(super) fn record_outage(
     });
     outage.planned_ms =
         outage.span.covered_ms(planned.flat_map(|row| row.openings_within(outage.span)).collect());
-    // A crashed primary restarts while its failover is waiting for approval. If that restart ends the outage,
-    // the service has not waited for an answer.
+    // A crashed primary restarts while its failover is waiting for approval. If that restart ended
+    // the outage, do not count the unanswered request as time spent waiting for approval.
     let has_restarted = outage.operation.is_none() && tx.feature_level() >= EVIDENCE_LEVEL;
     let awaited =
         rows.operations_of(name).filter(|(_, row)| !(has_restarted && is_unanswered_crash(row)));
@@ -297,7 +313,8 @@ fn is_unanswered_crash(row: &RoleOperation) -> bool {
         && row.approval.as_ref().is_none_or(|asked| asked.answer.is_none())
 }
 
-/// A service of an older release was watched at least since its oldest outage.
+/// Records the time from which a service's outages are tracked. A service that already has outages
+/// from an older release counts as tracked since its oldest outage.
 pub(super) fn begin_history(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -313,7 +330,8 @@ pub(super) fn begin_history(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// A rewind counts once, so a proposal may come twice.
+/// Records the transactions that a rewind discarded. Each rewind is stored only once, so a
+/// duplicate proposal is harmless.
 pub(super) fn record_loss(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -342,7 +360,8 @@ pub(super) fn record_passed_drill(tx: &mut Transaction<'_>, name: &ServiceName) 
     }
 }
 
-/// The service is deleted.
+/// Deletes the outage history of a service that is being deleted, and ends the service's drill
+/// schedules.
 pub(super) fn remove_history(tx: &mut Transaction<'_>, name: &ServiceName) {
     super::drills::schedule::end_for_service(tx, name);
     if tx.tables().records().contains_key(name) {

@@ -1,13 +1,14 @@
-//! Refused attempts in the audit chain, bounded: the same one repeated is counted, not listed.
+//! Limits how many audit records rejected attempts can produce, by counting repeats instead of
+//! listing them.
 //!
-//! A client that is fenced tries again and again, and a hostile one tries everything. Attempts are
-//! of one kind if principal, act, resource and broken rule are the same. A kind is listed when it
-//! is seen first, and then once per [`REFUSAL_REPEAT_ENTRIES`] entries, with the number of attempts
-//! that were only counted.
+//! A fenced client retries endlessly, and a hostile client tries everything. Attempts form one
+//! group if they have the same principal, action, resource and violated rule. The first attempt of
+//! a group is listed, and repeats during the next [`REFUSAL_REPEAT_ENTRIES`] log entries are only
+//! counted. The first rejection of any group after that interval writes the count to the audit log.
 //!
-//! A principal that makes up ever new kinds has a bounded number listed in that span; the rest is
-//! counted under one kind of its own. So every refused attempt is in the chain, by itself or in a
-//! number, and no client can push the records that matter out of its window.
+//! A principal can have only a limited number of groups listed per interval, and its remaining
+//! attempts are counted in one catch-all group. Every rejected attempt is therefore either listed
+//! or counted, and no client can push important records out of the retained audit window.
 
 use std::collections::VecDeque;
 
@@ -23,7 +24,8 @@ use crate::limits::{
 use crate::reason;
 use crate::reason::Reason;
 
-/// A kind of refused attempt seen lately.
+/// A group of recent rejected attempts that have the same principal, action, resource and violated
+/// rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 struct RefusalGroup {
     #[n(0)]
@@ -40,18 +42,21 @@ struct RefusalGroup {
     more: u64,
 }
 
-/// The kinds seen lately, oldest first.
+/// The groups of recent rejected attempts, oldest first. Repeats within a group are counted instead
+/// of audited individually.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub(super) struct RefusalLimiter {
     #[n(0)]
     kinds: VecDeque<RefusalGroup>,
 }
 
-/// What is put in place of resource and rule for the kinds of a principal that has too many.
+/// Placeholder for the resource and the rule in the catch-all group of a principal that has too
+/// many distinct rejections.
 const CATCH_ALL_LABEL: &str = "(various)";
 
 impl RefusalLimiter {
-    /// Takes `count` refused attempts of one kind; gives the records they make.
+    /// Registers `count` identical rejected attempts, and returns the audit records to write now.
+    /// These include the totals of groups that have expired.
     pub fn record_attempts(
         &mut self,
         note: PendingAuditRecord,
@@ -104,7 +109,8 @@ impl RefusalLimiter {
         notes
     }
 
-    /// Forgets the kinds whose span is over, with a record where some were only counted.
+    /// Removes the groups whose counting interval has ended, and returns a summary audit record for
+    /// each group that had unlisted attempts.
     fn expire_groups(&mut self, fresh: &dyn Fn(&RefusalGroup) -> bool) -> Vec<PendingAuditRecord> {
         let mut notes = Vec::new();
         while self.kinds.front().is_some_and(|kind| !fresh(kind)) {
@@ -133,7 +139,8 @@ impl RefusalGroup {
     }
 }
 
-/// A record of one refused attempt; texts from outside are cut.
+/// Builds the audit record of one rejected attempt, and truncates the text that the caller
+/// supplied.
 pub(super) fn audit_record(
     who: &str,
     what: &'static str,

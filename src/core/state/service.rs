@@ -1,7 +1,9 @@
-//! The services table: what was declared, and whether it is quarantined.
+//! The services table: each service's declaration, its lifecycle phase, and whether it is
+//! quarantined.
 //!
-//! A quarantined service stands still: nothing but `ReleaseQuarantine` changes it or its
-//! partitions, so that what broke can be looked at (protocol.md G).
+//! A service is quarantined when a log entry for it is unreadable or violates an invariant.
+//! Commands that would change the service or its partitions are then rejected until
+//! `ReleaseQuarantine`, so that an operator can inspect what went wrong.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,53 +26,55 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::{Placement, ServiceSpec, SpecError};
 
-/// One declared service.
+/// The replicated row of one declared service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DeclaredService {
-    /// As declared.
+    /// The service's current declaration.
     #[n(0)]
     pub spec: ServiceSpec,
-    /// Where it is in its life (protocol.md G).
+    /// The service's lifecycle phase, which shows whether it has had a primary in this cluster
+    /// incarnation.
     #[n(1)]
     pub life: ServiceLifecycle,
-    /// Revision of its first declaration.
+    /// Revision at which the service was first declared.
     #[n(2)]
     pub created: Revision,
-    /// Revision of its last change; for compare-and-set.
+    /// Revision of the service's last change, used for compare-and-set.
     #[n(3)]
     pub changed: Revision,
-    /// Set when an entry broke an invariant of it or could not be read; nothing but
-    /// `ReleaseQuarantine` changes it then.
+    /// Set if a log entry for this service was unreadable or violated an invariant. Commands that
+    /// would change the service are then rejected until `ReleaseQuarantine`.
     #[n(4)]
     pub quarantine: Option<Quarantine>,
 }
 
-/// A service's life (protocol.md G).
+/// The lifecycle phase of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ServiceLifecycle {
-    /// It has not been granted a primary yet.
+    /// The service has been declared, but no instance has been made its primary yet.
     #[n(0)]
     Declared,
-    /// Its leases and sets are unknown (after a restore).
+    /// The coordinators were restored, so they do not know the service's current leases and
+    /// synchronous standbys.
     #[n(1)]
     Unadopted,
-    /// It has been granted a primary in this life of the cluster.
+    /// An instance has been made the service's primary in the current cluster incarnation.
     #[n(2)]
     Established,
 }
 
-/// Why a service stands still.
+/// Records when and why a service was quarantined, which blocks all changes to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Quarantine {
-    /// Since which entry.
+    /// Revision of the log entry that caused the quarantine.
     #[n(0)]
     pub since: Revision,
-    /// What happened.
+    /// What was wrong with that log entry.
     #[n(1)]
     pub why: Reason,
 }
 
-/// The service, if it exists and is not quarantined.
+/// Returns the service's row, or a rejection if the service does not exist or is quarantined.
 pub(super) fn get_unquarantined(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -93,7 +97,9 @@ pub(super) fn get_unquarantined_in(
     }
 }
 
-/// A deleted service could be declared again, with any policy and any regions.
+/// Checks that `by` may delete the service. A deleted service could be declared again with any
+/// policy and any regions. Deletion is therefore rejected if the policy requires approvers, or if
+/// it restricts regions and the caller is not an admin.
 pub(super) fn check_deletable(
     by: &Principal,
     level: u32,
@@ -121,7 +127,8 @@ pub(super) fn delete(
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
     check_deletable(tx.principal, tx.feature_level(), &row.spec)?;
-    // The fence of a site that never returns stays open for good.
+    // Skip the usual check for one half of an active-active pair: if that half is lost for good,
+    // its fence never completes and would block the deletion forever.
     if !pair::delete_with_site(tx, name)? {
         role::lifecycle::check_deletion(tx, name)?;
     }
@@ -167,7 +174,7 @@ pub(super) fn release_quarantine(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Puts a service into quarantine; says whether there was one to put.
+/// Quarantines a service. Returns false if the service does not exist.
 pub(super) fn quarantine(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) -> bool {
     let Some(row) = tx.tables().services().get(name).cloned() else { return false };
     if row.quarantine.is_none() {
@@ -180,7 +187,8 @@ pub(super) fn quarantine(tx: &mut Transaction<'_>, name: &ServiceName, why: &Rea
     true
 }
 
-/// The first problem of a spec under the cluster's timing, as a rejection.
+/// Converts the first validation problem into a rejection, with `field_prefix` prepended to the
+/// field name. Returns `Ok` if there are no problems.
 pub(super) fn reject_first_problem(
     problems: Vec<SpecError>,
     field_prefix: &str,
@@ -201,8 +209,9 @@ pub(super) fn owned_partitions<'d>(
     rows.filter_map(|(name, row)| row.owner.as_ref().map(|owner| (name, owner)))
 }
 
-/// Makes the rows those of `wanted`. A partition that comes back starts at `Epoch::NONE` again; S3
-/// holds all the same, because the epoch of a grant is made of its revision, not of the row.
+/// Adds and removes partition rows so that the service has exactly the given partitions. A
+/// partition that is added again restarts at `Epoch::NONE`. The monotonic epoch rule (S3) still
+/// holds, because a new epoch is derived from the log revision and not from the row.
 pub(super) fn sync_partitions(
     tx: &mut Transaction<'_>,
     service: &ServiceName,

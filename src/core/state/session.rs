@@ -1,11 +1,13 @@
-//! The sessions table. A session is what renews; the leases it holds live and end with it.
+//! The sessions table. A client keeps its session alive by renewing it, and all leases that the
+//! session holds end together with the session.
 //!
-//! A lease is judged by the log alone: a renewal by its number and nonce, an expiry by the renewal
-//! it saw (C4). No clock decides here.
+//! No clock is read here. A renewal is validated by its sequence number and nonce. An expiry
+//! identifies the last renewal that the Raft leader saw, and is ignored if a newer renewal
+//! committed first: the logged lease expiry rule (C4).
 //!
-//! One entry carries the renewals of many clients. So the node that has a client's stream checks
-//! whether that client may send a renewal. Everything else is checked against the session's owner
-//! here.
+//! One log entry carries the renewals of many clients, so the coordinator that holds a client's
+//! connection checks whether that client may renew. Other commands that a client sends for a
+//! session are checked here against the session's owner.
 
 use std::collections::BTreeSet;
 
@@ -29,46 +31,50 @@ use crate::reply::{Rejection, RenewalOutcome, Reply};
 use crate::role::HolderReport;
 use crate::timing::{Timing, TtlRequest};
 
-/// One open session.
+/// The replicated row of an open client session, which lasts as long as the client renews it within
+/// its TTL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SessionRow {
-    /// The principal that opened it; no other may use it.
+    /// The principal that opened the session. No other principal may use it.
     #[n(0)]
     pub owner: Principal,
-    /// Which start of the client.
+    /// Random value that identifies the run of the client process that opened the session.
     #[n(1)]
     pub nonce: Nonce,
-    /// Free text for people (host, program).
+    /// Free text that helps operators identify the client, such as its host and program.
     #[n(2)]
     pub label: String,
-    /// How long it may go without a renewal, in milliseconds.
+    /// How long the session survives without a renewal, in milliseconds.
     #[n(3)]
     pub ttl_ms: u64,
-    /// How often it means to renew, in milliseconds.
+    /// The interval at which the client intends to renew, in milliseconds.
     #[n(4)]
     pub renew_interval_ms: u64,
-    /// How long its client needs to stop acting, in milliseconds.
+    /// How long the client needs to stop acting on its leases, in milliseconds.
     #[n(5)]
     pub fence_budget_ms: u64,
-    /// Newest renewal applied.
+    /// Sequence number of the newest renewal that was applied.
     #[n(6)]
     pub renewed: RenewalNumber,
-    /// Newest acknowledgement the client has named.
+    /// Sequence number of the newest renewal whose acknowledgement the client reports having
+    /// received.
     #[n(7)]
     pub acked: RenewalNumber,
-    /// Highest grant the client has named (C8); grants above it are not confirmed.
+    /// Revision of the newest grant that the client has confirmed. Under the grant confirmation
+    /// rule (C8), the client does not act on later grants yet.
     #[n(8)]
     pub known_grant: Revision,
-    /// Highest grant given to it.
+    /// Revision of the newest grant (an election win or a primary role) given to this session.
     #[n(9)]
     pub grant: Revision,
-    /// How many elections it leads or waits in; it must be 0 to vanish without a search.
+    /// Number of elections in which the session leads or waits. It must leave all of them before
+    /// its row is removed.
     #[n(10)]
     pub places: u32,
 }
 
-/// The part of a session that renewals and grants change: small, so that 33,000 renewals a second
-/// leave no copies of labels and owners in the journal.
+/// The fields of a session that renewals and grants change. They are a separate small struct, so
+/// that 33,000 renewals per second do not copy labels and owners into the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Encode)]
 pub(super) struct SessionCounters {
     #[n(0)]
@@ -84,7 +90,8 @@ pub(super) struct SessionCounters {
 }
 
 impl SessionRow {
-    /// What it asks of C6.
+    /// Returns the session's TTL, renewal interval and fencing time, which the lease timing budget
+    /// rule (C6) validates.
     pub fn lease_timings(&self) -> TtlRequest {
         TtlRequest {
             ttl_ms: self.ttl_ms,
@@ -108,7 +115,7 @@ impl SessionRow {
     }
 }
 
-/// The session, if it is open and belongs to the principal that asks.
+/// Returns the session if it is open and belongs to the principal that submitted the command.
 pub(super) fn get_owned<'d>(
     tx: &'d Transaction<'_>,
     id: SessionId,
@@ -122,7 +129,8 @@ pub(super) fn get_owned<'d>(
     Ok(session)
 }
 
-/// As [`owned`], and of this start of the client.
+/// Returns the session if it is open, belongs to the caller, and was opened by the client process
+/// that `nonce` identifies.
 pub(super) fn get_owned_with_nonce<'d>(
     tx: &'d Transaction<'_>,
     id: SessionId,
@@ -135,7 +143,8 @@ pub(super) fn get_owned_with_nonce<'d>(
     Ok(session)
 }
 
-/// C6: whether the cluster can keep such a lease through a change of its leader.
+/// Checks that a lease with these timings would survive a change of the Raft leader: the lease
+/// timing budget rule (C6). Also rejects a TTL above the maximum and a renewal interval of zero.
 pub(super) fn check_ttl(timing: &Timing, timings: &TtlRequest) -> Result<(), Rejection> {
     let invalid = |field: &str, problem, fix| {
         Err(Rejection::Invalid { field: field.to_owned(), problem, fix })
@@ -158,10 +167,9 @@ pub(super) fn check_ttl(timing: &Timing, timings: &TtlRequest) -> Result<(), Rej
     })
 }
 
-/// Whether `owner` may open another session beside the `open` ones that it has. One client
-/// certificate, stolen or used by a bad program, must not take the cluster's sessions from all
-/// others. Nodes, operators and administrators could do worse anyway, so they have no bound of
-/// their own.
+/// Checks that `owner`, which already has `open` sessions, may open another. The limit prevents one
+/// stolen certificate or faulty program from using up all of the cluster's sessions. Coordinators,
+/// operators and admins are exempt, because they could do more damage anyway.
 fn check_session_quota(owner: &Principal, open: usize) -> Result<(), Rejection> {
     let bounded =
         !matches!(owner.role, AccessRole::Node | AccessRole::Operator | AccessRole::Admin);
@@ -205,7 +213,9 @@ pub(super) fn open(
     Ok(Reply::SessionOpened { session, revision: tx.revision })
 }
 
-/// `reports` are of the renewals at the places they name; places that do not rise are passed over.
+/// Applies a batch of renewals. Each element of `reports` pairs a primary's status report with the
+/// index of its renewal in `renewals`. A report is ignored unless its index is higher than those
+/// before it.
 pub(super) fn renew(
     tx: &mut Transaction<'_>,
     renewals: &[Renewal],
@@ -237,7 +247,8 @@ fn renew_one(tx: &mut Transaction<'_>, renewal: &Renewal) -> RenewalOutcome {
     if session.nonce != renewal.nonce {
         return RenewalOutcome::NonceStale;
     }
-    // protocol.md D: under a fence the holder's lease is never extended, whatever its agent knows.
+    // Once Regent has started to fence a primary, its lease is never extended, even if its agent
+    // has not yet learned of the fence.
     if is_fenced(tx, renewal.session) && !leaves_out(Mutant::FenceRefusesRenewals) {
         return RenewalOutcome::SessionGone;
     }
@@ -245,8 +256,8 @@ fn renew_one(tx: &mut Transaction<'_>, renewal: &Renewal) -> RenewalOutcome {
     if renewal.number <= marks.renewed {
         return RenewalOutcome::NumberStale { have: marks.renewed };
     }
-    // A client cannot have heard of a grant or an acknowledgement that was not given. If its
-    // renewal names one, that neither confirms grants to come nor claims acknowledgements to come.
+    // Cap the client's claims at what it has actually been given. Otherwise a bogus value would
+    // confirm future grants or claim future acknowledgements.
     marks.known_grant = marks.known_grant.max(renewal.known_grant.min(marks.grant));
     marks.acked = marks.acked.max(renewal.acked.min(marks.renewed));
     marks.renewed = renewal.number;
@@ -280,7 +291,8 @@ pub(super) fn expire(
     let gone: BTreeSet<SessionId> = lapsed
         .iter()
         .filter(|lapsed| {
-            // C4: a renewal that was committed first wins.
+            // Under the logged lease expiry rule (C4), a renewal that committed before this expiry
+            // keeps the session alive.
             sessions.get(&lapsed.session).is_some_and(|row| row.renewed == lapsed.seen)
         })
         .map(|lapsed| lapsed.session)
@@ -289,16 +301,18 @@ pub(super) fn expire(
     Ok(Reply::Expired { count: gone.len() as u32, revision: tx.revision })
 }
 
-/// Why sessions end.
+/// The reason why a session ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionEndCause {
-    /// The leader waited until their holders cannot believe in them any more (C2).
+    /// The session was not renewed, and the Raft leader waited until the client can no longer rely
+    /// on its leases: the late coordinator expiry rule (C2).
     Expired,
-    /// Their client said so.
+    /// The client closed the session.
     Closed,
-    /// A grant was not taken up in time (C8).
+    /// The client did not confirm a grant in time, as the grant confirmation rule (C8) requires.
     Unused,
-    /// A later start of the same agent took over, or the next epoch was granted.
+    /// A restarted agent took over the lease with a new session, or the primary role was granted
+    /// again in a new epoch.
     Replaced,
 }
 
@@ -313,8 +327,8 @@ impl SessionEndCause {
     }
 }
 
-/// Ends all of `gone` together: an election that several of them held or waited in is given to the
-/// next once, and to none of them.
+/// Ends all sessions in `gone` together. Each affected election is granted at most once, and never
+/// to another session that is also ending.
 pub(super) fn end_sessions(
     tx: &mut Transaction<'_>,
     gone: &BTreeSet<SessionId>,

@@ -1,13 +1,15 @@
-//! The whole state as bytes: magic, version, length, body, checksum.
-//!
-//! Decoding takes bytes from a disk or a peer: it must never panic and never believe a length.
-//! What is derived (indexes, places in queues) is not in the body and is rebuilt.
+//! Serializes the whole replicated state into a versioned, checksummed snapshot, and reads it back.
 //!
 //! ```text
 //! "RGNTSNAP" | version u16 | feature level u32 | body length u64 | body | xxh3-128
 //! ```
-//! All numbers little endian; the checksum is over everything before it. The feature level stands
-//! in the header, so that a binary that is too old says so instead of misreading the body.
+//!
+//! All numbers are little-endian, and the checksum covers everything before it. The feature level
+//! is in the header, so that a binary that is too old reports this instead of misreading the body.
+//! Derived data, such as indexes, is not stored and is rebuilt on load.
+//!
+//! The bytes come from a disk or from another coordinator, so decoding must never panic or trust a
+//! length field.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -16,50 +18,54 @@ use super::version::FEATURE_LEVEL;
 use super::{ReplicatedState, cbor_codec};
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
-/// The layout with numbered fields. New tables and fields need no other one.
+/// Version of the current snapshot layout, which is CBOR with numbered fields. Adding tables or
+/// fields does not require a new version.
 pub const SNAPSHOT_VERSION: u16 = 11;
 const FIRST_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 8 + 2 + 4 + 8;
 const CHECKSUM_BYTES: usize = 16;
 
-/// Why bytes are no snapshot this binary can take.
+/// The reason why this binary cannot load a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Fewer bytes than the header and the checksum need, or than the header says.
+    /// The input is too short for the header and the checksum, or shorter than the header
+    /// specifies.
     #[error("the snapshot is cut short: {actual_bytes} bytes of {required_bytes}")]
     Truncated {
-        /// Bytes given.
+        /// Actual length of the input in bytes.
         actual_bytes: u64,
-        /// Bytes that would be needed.
+        /// Required length in bytes.
         required_bytes: u64,
     },
-    /// More bytes than the header says.
+    /// The input is longer than the header specifies, by this many bytes.
     #[error("the snapshot is followed by {0} bytes that do not belong to it")]
     Trailing(u64),
-    /// The first bytes are not Regent's.
+    /// The input does not begin with the magic bytes of a Regent snapshot.
     #[error("this is no Regent snapshot: it does not begin with RGNTSNAP")]
     NotASnapshot,
-    /// Written by a newer release.
+    /// The snapshot's layout or feature level is unknown to this binary, normally because a newer
+    /// release wrote it.
     #[error(
         "the snapshot has layout {version} at feature level {level}; this binary reads layout \
          {SNAPSHOT_VERSION} up to feature level {FEATURE_LEVEL}: install the newer release"
     )]
     TooNew {
-        /// Its layout.
+        /// The snapshot's layout version.
         version: u16,
-        /// Its feature level.
+        /// The snapshot's feature level.
         level: u32,
     },
-    /// The bytes are not those that were written.
+    /// The checksum does not match, so the snapshot is corrupt.
     #[error("the snapshot is corrupt: its checksum does not match")]
     Checksum,
-    /// The checksum matches, but the body cannot be read.
+    /// The checksum matches, but the body cannot be decoded.
     #[error("the snapshot's body cannot be read: {0}")]
     Body(String),
 }
 
 impl ReplicatedState {
-    /// The whole state, versioned and checksummed. Every member can read the layout of the cluster's level.
+    /// Serializes the whole state with a version and a checksum. The layout depends on the
+    /// cluster's feature level, so that every coordinator can read it.
     pub fn encode_snapshot(&self) -> Vec<u8> {
         let level = self.cluster().feature_level;
         let body = match layout_for_level(level) {
@@ -69,10 +75,11 @@ impl ReplicatedState {
         frame_body(level, &body)
     }
 
-    /// Reads a state back.
+    /// Loads the state from a snapshot and rebuilds its indexes.
     ///
     /// # Errors
-    /// [`SnapshotError`] says why the bytes are no snapshot for this binary.
+    /// [`SnapshotError`] if the bytes are corrupt, are not a snapshot, or are too new for this
+    /// binary.
     pub fn decode_snapshot(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let (version, body) = verify_frame(bytes)?;
         let read = match version {
@@ -83,14 +90,16 @@ impl ReplicatedState {
         if left_count > 0 {
             return Err(SnapshotError::Body(format!("{left_count} bytes are left over")));
         }
-        // The level in the header is only a copy of this one.
+        // Check the feature level stored in the body too, because the one in the header is only a
+        // copy.
         if state.feature_level() > FEATURE_LEVEL {
             return Err(SnapshotError::TooNew { version, level: state.feature_level() });
         }
         state.tables.rebuild_indexes();
         state.reply_cache.rebuild_index();
         if version != SNAPSHOT_VERSION {
-            // An older release may write a snapshot after the entry that raises the level.
+            // An older release may write a snapshot in the legacy layout even after the entry that
+            // raised the feature level.
             super::legacy::convert::convert_if_due(&mut state);
         }
         Ok(state)
@@ -101,7 +110,7 @@ fn layout_for_level(level: u32) -> u16 {
     if cbor_codec::is_used_at(level) { SNAPSHOT_VERSION } else { legacy::layout_of(level) }
 }
 
-/// Puts `body` between header and checksum.
+/// Builds a snapshot by adding the header and the checksum to `body`.
 pub(super) fn frame_body(level: u32, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
     out.extend_from_slice(MAGIC);
@@ -114,7 +123,7 @@ pub(super) fn frame_body(level: u32, body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Checks header and checksum and gives back the layout and the body.
+/// Verifies a snapshot's header and checksum, and returns its layout version and its body.
 pub(super) fn verify_frame(bytes: &[u8]) -> Result<(u16, &[u8]), SnapshotError> {
     let actual_bytes = bytes.len() as u64;
     let least = HEADER_BYTES + CHECKSUM_BYTES;

@@ -1,6 +1,8 @@
-//! One table of the replicated state, and the macro that declares all of them.
+//! The generic table type of the replicated state, and the `tables!` macro that declares all
+//! tables.
 //!
-//! Journal, rollback, hash and snapshot know no single table. They all come from the list in `tables.rs`.
+//! The macro generates the code for journaling, rollback, hashing and snapshots from the list in
+//! `tables.rs`, so none of that code needs to change when a table is added.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,18 +11,20 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-/// Rows by their keys. Watchers and snapshots share the rows, so a write replaces a row as a whole.
+/// An ordered map from keys to rows. Rows are shared with watchers and snapshots, so a write
+/// replaces the whole row instead of modifying it.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct RowTable<K, V>(BTreeMap<K, Arc<V>>);
 
-/// A row, or its absence.
+/// A shared row, or `None` if the row does not exist.
 pub(super) type OptionalRow<V> = Option<Arc<V>>;
 
-/// The rows that one entry has written, as they were before the entry.
+/// The previous values of the rows that one log entry has written to a table.
 pub(super) type PreviousRows<K, V> = BTreeMap<K, OptionalRow<V>>;
 
 impl<K: Ord + Clone, V> RowTable<K, V> {
-    /// Writes a row, and keeps its first former value in `before`. Returns the row that it replaces.
+    /// Writes a row, or deletes it if `row` is `None`, and returns the replaced row. The first
+    /// write to a key saves its original value in `before` for rollback.
     pub fn write(
         &mut self,
         before: &mut PreviousRows<K, V>,
@@ -40,7 +44,8 @@ impl<K: Ord + Clone, V> RowTable<K, V> {
         }
     }
 
-    /// The rows that an entry has written, as they are now.
+    /// Returns the current value of each row that is listed in `before`, or `None` for a deleted
+    /// row.
     pub fn written<'a>(
         &'a self,
         before: &'a PreviousRows<K, V>,
@@ -90,7 +95,8 @@ impl<C, K: Encode<C>, V: Encode<C>> Encode<C> for RowTable<K, V> {
         Ok(())
     }
 
-    /// An empty table is left out, so a release that adds a table writes the same snapshots until it uses it.
+    /// Omits an empty table from snapshots, so that a release that adds a table writes the same
+    /// bytes until the table is used.
     fn is_nil(&self) -> bool {
         self.0.is_empty()
     }
@@ -112,16 +118,19 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for RowTable<K, V> {
     }
 }
 
-/// Each line has a table's number, its reader on `State` and `Tables`, its writer on `Draft`, and its types.
+/// Declares the tables of the replicated state. Each line gives a table's number, the name of its
+/// getter on `State` and `Tables`, the name of its setter on `Draft`, and its key and row types.
 macro_rules! tables {
     ($($(#[$doc:meta])* $number:literal $name:ident, $write:ident: $key:ty => $row:ty;)*) => {
-        /// All rows. Handlers get them only for reading, and write through a [`Draft`].
+        /// All tables of the replicated state. Handlers get read-only access, and write through a
+        /// [`Draft`].
         #[derive(Clone, Debug, Default, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
         #[cbor(map)]
         pub(super) struct Tables {
             #[n(0)]
             pub cluster: ClusterRow,
-            /// No [`Table`]: renewals change thousands of these rows in place with each entry.
+            /// The open sessions. This is a plain map instead of a [`RowTable`], because one entry
+            /// of renewals updates thousands of rows in place.
             #[n(4)]
             pub sessions: BTreeMap<SessionId, SessionRow>,
             $(#[n($number)] pub $name: RowTable<$key, $row>,)*
@@ -129,7 +138,7 @@ macro_rules! tables {
             pub index: TableIndexes,
         }
 
-        /// The rows that one entry has written, as they were before the entry.
+        /// The previous values of the rows that one log entry has written, for each table.
         #[derive(Debug, Default)]
         pub(super) struct Touched {
             $(pub $name: PreviousRows<$key, $row>,)*

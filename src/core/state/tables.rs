@@ -1,8 +1,9 @@
-//! The list of all tables.
+//! The list of all tables in the replicated state.
 //!
-//! A new table is one line here, and a file with its row and its handlers. Its number is in snapshots and in
-//! the hash, so no number is ever used again. The cluster row and the sessions have the numbers 0 and 4 to 6.
-//! The hash takes the tables in the order of this list: keep the order of the lines that exist.
+//! To add a table, add one line here and a module with its row type and handlers. A table's number
+//! appears in snapshots and in the rolling hash, so a number must never be reused. The numbers 0
+//! and 4 to 6 are reserved for the cluster row and the sessions. Tables are hashed in the order of
+//! this list, so existing lines must not be reordered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,56 +21,64 @@ use crate::reason;
 use crate::reply::Rejection;
 
 tables! {
-    /// Declared services.
+    /// Returns all declared services by name.
     1 services, set_service: ServiceName => super::service::DeclaredService;
-    /// Partitions of active-active services.
+    /// Returns the owner and epoch of each partition of an active-active service.
     2 partitions, set_partition: PartitionKey => super::partition::Partition;
-    /// The roles of services that have ever had an agent.
+    /// Returns the primary, lease and fence of each service that has ever had an agent.
     7 roles, set_role_without_index: ServiceName => super::role::row::ServiceRole;
-    /// The newest role changes of each service.
+    /// Returns the most recent failovers and switchovers of each service.
     8 operations, set_operation: OperationKey => super::role::row::RoleOperation;
-    /// The last renewal of each primary, and the policies that it has not taken up yet.
+    /// Returns each primary's last lease renewal, and the policy changes that the primary has not
+    /// yet confirmed.
     9 holders, set_holder: ServiceName => super::role::holder::HolderRow;
-    /// What grants of roles have left open, until the new primary has covered its set.
+    /// Returns, per service, the possible data loss and unproven fencing left by earlier
+    /// promotions. A row remains until the new primary's data is replicated to its synchronous
+    /// standbys.
     10 outstanding, set_outstanding: ServiceName => super::role::outstanding::OutstandingRisks;
-    /// The PostgreSQL settings of each service, and its latest restart, reload or reinit.
+    /// Returns the PostgreSQL settings of each service, and its latest restart, reload or reinit.
     11 maintenance, set_maintenance: ServiceName => super::maintenance::Maintenance;
-    /// What can prove the end of each primary, beside receipts.
+    /// Returns, per service, the evidence other than fence acknowledgements that can prove that its
+    /// primary has stopped.
     12 outs, set_out: ServiceName => super::role::fencing_evidence::FencingEvidenceRow;
-    /// Changes of declarations that approvers have allowed.
+    /// Returns the proposed declaration change of each service that approvers have voted on.
     13 allowances, set_allowance: ServiceName => super::change_approval::ChangeApproval;
-    /// Evacuations and failbacks, by the revision that began them.
+    /// Returns the evacuations and failbacks, keyed by the revision that began them.
     14 moves, set_move: Revision => super::moves::MoveRow;
-    /// Freezes, times of maintenance and scheduled switchovers, by the revision that added them.
+    /// Returns the freezes, maintenance windows, drill schedules and scheduled switchovers, keyed
+    /// by the revision that added them.
     15 windows, set_window: Revision => super::windows::Window;
-    /// Drills, by the revision that asked for them.
+    /// Returns the failover drills, keyed by the revision that requested them.
     16 drills, set_drill: Revision => super::drills::DrillRow;
-    /// The recovery targets of tiers.
+    /// Returns the recovery targets of each service tier.
     17 tiers, set_tier: u32 => super::recovery::TierTargets;
-    /// The outages and the last drill of each service.
+    /// Returns the outage history and the time of the last successful drill of each service.
     18 records, set_record: ServiceName => super::recovery::OutageHistory;
-    /// Active-active databases of two sites.
+    /// Returns the active-active pairs: databases that two services both write to.
     19 pairs, set_pair: ServiceName => super::pair::row::PairRow;
-    /// The newest cutover of each service.
+    /// Returns the most recent cutover (a restore, a major upgrade or its rollback) of each
+    /// service.
     20 cutovers, set_cutover: ServiceName => super::cutover::row::CutoverRow;
-    /// The levels of agents, and the goals of operations.
+    /// Returns additional per-service data, such as the agents' feature levels and the targets of
+    /// operations.
     21 extras, set_extras: ServiceName => super::extras::ServiceExtras;
-    /// The operations of all kinds, from feature level 18 on. [`State::all_operations`] has them at each
-    /// level.
+    /// Returns the records of operations of all kinds, which exist from feature level 18 on.
+    /// [`ReplicatedState::all_operations`] works at every feature level.
     22 operation_records, set_operation_record: RecordKey => OperationRecord;
-    /// The newest verification of each service and pair.
+    /// Returns the most recent data consistency check of each service and active-active pair.
     23 verifications, set_verification: ServiceName => super::verification::Verification;
-    /// The resources to which identities are bound, by identity or pattern.
+    /// Returns the bindings that limit identities to certain services and elections, keyed by
+    /// identity or identity pattern.
     24 bindings, set_binding: String => super::bindings::Binding;
-    /// Open alerts, by the revision that opened them.
+    /// Returns the open alerts, keyed by the revision that opened them.
     25 alerts, set_alert: Revision => super::alerts::Alert;
-    /// The outbox: the newest notifications, numbered from 1.
+    /// Returns the most recent alert notifications, keyed by sequence numbers that start at 1.
     26 notifications, set_notification: u64 => crate::alert::Notification;
-    /// The position of each receiver in the outbox.
+    /// Returns the delivery position of each notification receiver.
     27 subscriptions, set_subscription: String => super::alerts::ReceiverSubscription;
-    /// The newest failover of each service that an alert has named.
+    /// Returns, per service, the id of the most recent failover that an alert has reported.
     28 announced_failovers, set_announced_failover: String => Revision;
-    /// Elections.
+    /// Returns the leader elections of client applications by name.
     3 elections, set_election_without_index: ElectionName => super::election::Election;
 }
 
@@ -78,7 +87,7 @@ impl Tables {
         &self.cluster
     }
 
-    /// Refuses what makes no sense before the cluster is bootstrapped.
+    /// Returns a rejection if the cluster has not been bootstrapped yet.
     pub fn require_bootstrapped(&self) -> Result<(), Rejection> {
         if self.cluster.is_bootstrapped() {
             return Ok(());
@@ -91,7 +100,7 @@ impl Tables {
         &self.sessions
     }
 
-    /// The operations of one service, oldest first.
+    /// Returns the failovers and switchovers of one service, oldest first.
     pub fn operations_of<'a>(
         &'a self,
         service: &'a ServiceName,
@@ -100,13 +109,12 @@ impl Tables {
         self.operations.range(key(0)..=key(u64::MAX)).map(|((_, id), row)| (*id, row))
     }
 
-    /// The partitions of one service, in order of their names.
+    /// Returns the partitions of one service, in name order.
     pub fn partitions_of<'a>(
         &'a self,
         service: &'a ServiceName,
     ) -> impl Iterator<Item = (&'a PartitionName, &'a Arc<super::partition::Partition>)> {
-        // A partition's name cannot be empty, so no range has a least key to begin with but the
-        // shortest, least text that is a name.
+        // A partition name cannot be empty, so start the range at "0", the smallest valid name.
         let least = PartitionName::parse("0").expect("\"0\" is a name");
         self.partitions
             .range((service.clone(), least)..)

@@ -1,9 +1,10 @@
-//! The verifications table: the newest verification of each service and pair, and the differences that are
-//! known.
+//! The verifications table. A verification compares the data of a primary with its standbys, or the
+//! two sites of an active-active pair (a site is one half of a pair). The table keeps the most
+//! recent verification of each service and pair, and all known differences.
 //!
-//! A difference stays known until a later verification has found its place equal. So an aborted run, or one
-//! that cannot reach the standby, never hides a difference. The table also records when the last difference
-//! ended, because an older backup may still contain it.
+//! A difference stays on record until a later verification finds the same object equal. An aborted
+//! run, or a run that cannot reach the standby, therefore never hides a difference. The table also
+//! records when the last difference was repaired, because an older backup may still contain it.
 
 use std::sync::Arc;
 
@@ -29,76 +30,81 @@ use crate::verify::{
     VerifyProgress,
 };
 
-/// One verification.
+/// One run of the data consistency check between a primary and its standbys, or between the two
+/// halves of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
 pub struct Verification {
-    /// The revision that began it.
+    /// The verification's id, which is the revision of the log entry that began it.
     #[n(0)]
     pub id: Revision,
-    /// The principal that asked.
+    /// The principal that requested the verification.
     #[n(1)]
     pub by: String,
-    /// Why.
+    /// The reason that the requester gave.
     #[n(2)]
     pub reason: Reason,
-    /// When it began.
+    /// Wall-clock time at which the verification began.
     #[n(3)]
     pub at: WallMs,
-    /// How it reads.
+    /// Whether the verification also runs `amcheck`, and how fast it may read.
     #[n(4)]
     pub effort: VerifyEffort,
-    /// The service whose primary compares: the subject itself, or the first site of a pair.
+    /// The service whose primary runs the comparison: the verified service itself, or the first
+    /// half of an active-active pair.
     #[n(5)]
     pub site: ServiceName,
-    /// That primary.
+    /// The primary instance whose agent runs the comparison.
     #[n(6)]
     pub runner: InstanceName,
-    /// Its epoch. The verification is void under another one.
+    /// The epoch of the primary that runs the comparison. A report that arrives under another epoch
+    /// aborts the verification.
     #[n(7)]
     pub epoch: Epoch,
-    /// The newest progress that its agent has reported.
+    /// The most recent progress message from the agent that runs the comparison.
     #[n(8)]
     pub progress: String,
-    /// How it ended, and when; `None`: it goes on.
+    /// How and when the verification ended, or `None` while it is running.
     #[n(9)]
     pub end: Option<(VerificationOutcome, WallMs)>,
-    /// The differences of this verification and of earlier ones that no later one has ruled out.
+    /// The differences that this or an earlier verification found, and that no later verification
+    /// has ruled out.
     #[n(10)]
     pub known: Vec<Difference>,
-    /// The second site of a pair.
+    /// The second half of an active-active pair, or `None` if a single service is verified.
     #[n(11)]
     pub other_site: Option<ServiceName>,
-    /// When the last difference ended. `None`: the row was written below feature level 20, which does not
-    /// record that.
+    /// When the last known difference was found to be repaired. `None` if the row was written below
+    /// feature level 20, which does not record this.
     #[n(12)]
     pub last_repair: Option<LastRepair>,
 }
 
-/// When verifications last stopped knowing of any difference.
+/// When a verification last found that all known data differences had been repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
 pub enum LastRepair {
-    /// No difference has ended so far.
+    /// No repair of the known differences has been recorded so far.
     #[n(0)]
     Never,
-    /// The last difference ended at this time, or earlier.
+    /// The last known difference was repaired at or before this time.
     #[n(1)]
     At(#[n(0)] WallMs),
 }
 
-/// The end of a verification.
+/// The way in which a verification ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
 pub enum VerificationOutcome {
-    /// It ran to its end.
+    /// The verification ran to completion, with these findings.
     #[n(0)]
     Finished(#[n(0)] VerifyFindings),
-    /// It was aborted or has failed, for this reason.
+    /// The verification was aborted or failed, for this reason.
     #[n(1)]
     Aborted(#[n(0)] Reason),
 }
 
 impl Verification {
-    /// A backup that ended at this time or earlier may contain a difference that has been repaired since.
-    /// If the row does not record repairs, any verification so far may have ended a difference.
+    /// Returns the time up to which backups may contain a data difference that has since been
+    /// repaired, or `None` if nothing was repaired. An older row that does not record repairs is
+    /// treated as if its last verification had seen a repair.
     pub fn backups_suspect_until(&self) -> Option<WallMs> {
         match self.last_repair {
             Some(LastRepair::Never) => None,
@@ -107,7 +113,7 @@ impl Verification {
         }
     }
 
-    /// The command or the step that mends a difference.
+    /// Returns advice for the operator: the command or step that repairs `difference`.
     pub fn repair_advice(&self, subject: &ServiceName, difference: &Difference) -> Reason {
         let (service, at) = (subject, &difference.at);
         match (difference.aspect, self.other_site.is_some()) {
@@ -120,7 +126,7 @@ impl Verification {
         }
     }
 
-    /// The result in one sentence.
+    /// Summarizes the findings of a verification in one sentence.
     pub fn summary(findings: &VerifyFindings) -> Reason {
         let VerifyFindings { table_count, row_count, difference_count, omission_count, .. } =
             findings;
@@ -135,7 +141,8 @@ impl Verification {
 }
 
 impl Tables {
-    /// The verifications of a service, and of the pair of which it is a site.
+    /// Returns the verification of a service, and that of the active-active pair to which the
+    /// service belongs.
     pub(super) fn verifications_of(&self, site: &ServiceName) -> VerificationList {
         if self.verifications().is_empty() {
             return Vec::new();
@@ -146,7 +153,9 @@ impl Tables {
         [site].into_iter().chain(pair).filter_map(row).collect()
     }
 
-    /// The first known difference in the data of a pair. A hand-over would make the wrong side the owner.
+    /// Describes the first known data difference between the two halves of an active-active pair,
+    /// if any. Such a difference blocks partition handovers, which could make the half with the
+    /// wrong data the owner.
     pub(super) fn pair_data_difference(&self, pair: &ServiceName) -> Option<Reason> {
         let row = self.verifications().get(pair)?;
         let is_data = |it: &&Difference| {
@@ -162,21 +171,24 @@ impl Tables {
     }
 }
 
-/// Verifications with their subjects.
+/// A list of verifications, each with the name of the service or active-active pair that it checks.
 pub type VerificationList = Vec<(ServiceName, Arc<Verification>)>;
 
 impl ReplicatedState {
-    /// The verifications that concern the agents of a service.
+    /// Returns the verifications that involve a service's agents: the service's own, and that of
+    /// its active-active pair.
     pub fn verifications_of(&self, site: &ServiceName) -> VerificationList {
         self.tables.verifications_of(site)
     }
 
-    /// The known difference for which a pair's hand-overs are refused.
+    /// Describes the known data difference that blocks partition handovers in an active-active
+    /// pair, or returns `None` if there is none.
     pub fn pair_data_difference(&self, pair: &ServiceName) -> Option<Reason> {
         self.tables.pair_data_difference(pair)
     }
 
-    /// Why no verification of this service or pair can begin now.
+    /// Returns the reason why a verification of this service or active-active pair cannot begin
+    /// now, or `None` if it can.
     pub fn verification_blocker(&self, subject: &ServiceName) -> Option<Rejection> {
         select_runner(&self.tables, subject).err()
     }
@@ -200,7 +212,8 @@ pub(super) fn run(
     }
 }
 
-/// The service, the instance and the epoch that a new verification would run under.
+/// Checks that a verification can begin, and returns the service, the primary instance and the
+/// epoch under which it would run.
 fn select_runner(
     rows: &Tables,
     subject: &ServiceName,
@@ -278,7 +291,8 @@ fn get_running(tx: &Transaction<'_>, subject: &ServiceName, id: Revision) -> Opt
     (row.id == id && row.end.is_none()).then(|| Verification::clone(row))
 }
 
-/// A report that comes late or twice changes nothing, and is no error.
+/// Applies an agent's report of progress, failure or completion. A late or duplicate report changes
+/// nothing and is not an error.
 fn apply_report(
     tx: &mut Transaction<'_>,
     subject: &ServiceName,
@@ -366,7 +380,7 @@ fn end(
     Reply::Done { revision: tx.revision }
 }
 
-/// The row goes with its service or its pair.
+/// Deletes the verification of a service or active-active pair that is being deleted.
 pub(super) fn remove_row(tx: &mut Transaction<'_>, subject: &ServiceName) {
     if tx.tables().verifications().contains_key(subject) {
         tx.set_verification(subject, None);

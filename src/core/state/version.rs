@@ -1,184 +1,227 @@
-//! Which entries may be applied: the rule that keeps nodes of different releases byte-equal.
+//! Feature levels, which keep the state byte-identical on coordinators that run different releases.
 //!
-//! Three numbers. `Entry::version` says what an entry needs to be read. The replicated
-//! `ClusterRow::feature_level` says what *every* member can read. [`FEATURE_LEVEL`] says what this
-//! binary can read. Two releases, N-1 and N, run together, and both must end with the same bytes,
-//! so the answer may depend on replicated facts only, never on the binary:
+//! Three numbers are involved. `Entry::version` is the level that is needed to read a log entry.
+//! The replicated `ClusterRow::feature_level` is the level that *every* coordinator can read.
+//! [`FEATURE_LEVEL`] is the level that this binary can read. Releases N-1 and N run together during
+//! an upgrade, so whether an entry is applied may depend only on replicated data, and never on the
+//! binary:
 //!
-//! 1. **An entry above the replicated level is refused, by every binary alike** (`FeatureLevel`).
-//!    A node of release N that *could* read it refuses it all the same, because its peer of N-1
-//!    must. Proposers therefore wait for the level; the refusal is the net below them.
-//! 2. **The version is the first thing in an entry**, a varint, in every release to come. It is
-//!    read before the envelope, so an envelope of another layout is never misread.
-//! 3. **`RaiseFeatureLevel` is applied by every binary alike**, also by one that is too old for the
-//!    new level. From then on that binary is behind a barrier: [`super::State::barrier`] says so,
-//!    and `apply` changes nothing, not even the revision, because refusing an entry that its peers
-//!    apply would be divergence, and applying it would be misreading. The shell must stop the node;
-//!    it comes back with the newer binary and goes on from its log.
-//! 4. A snapshot above [`FEATURE_LEVEL`] is not read (`SnapshotError::TooNew`): same reason.
+//! 1. **Every binary rejects an entry above the replicated level** (`FeatureLevel`). Release N
+//!    rejects the entry even if it could read it, because release N-1 has to. Proposers wait until
+//!    the level is raised, so this rejection is only a safety net.
+//! 2. **The version is the first field of an entry**, as a varint, in all future releases. It is
+//!    read before the envelope, so an envelope with a different layout is never misread.
+//! 3. **Every binary applies `RaiseFeatureLevel`**, even a binary that is too old for the new
+//!    level. [`super::State::version_barrier`] then reports that the binary is too old, and `apply`
+//!    changes nothing more, not even the revision. Rejecting entries that other coordinators apply
+//!    would diverge, and applying them could misread them. The caller must stop the coordinator,
+//!    which continues from its log once it runs the newer binary.
+//! 4. **A snapshot above [`FEATURE_LEVEL`] is not loaded** (`SnapshotError::TooNew`), for the same
+//!    reason.
 //!
-//! Rejected: skipping unknown entries (diverges); letting each node decide by its own binary
-//! (diverges); rolling the level back (old entries of the higher level are still in the logs).
+//! Skipping unknown entries, or letting each coordinator decide by its own binary, would make the
+//! replicas diverge. The level cannot be lowered, because the logs still contain entries of the
+//! higher level.
 //!
-//! The same rule binds every judgement inside `apply`: a release that changes what a handler
-//! accepts, or what `ServiceSpec::validate` and C6 accept, must switch on the feature level.
+//! The same rule applies to every decision inside `apply`. A release that changes what a handler,
+//! `ServiceSpec::validate` or the lease timing budget rule (C6) accepts must make that change
+//! depend on the feature level.
 
 use crate::limits::MAX_ENTRY_BYTES;
 
-/// Level of a cluster of the first release.
+/// The feature level of a cluster created by the first release.
 pub const FIRST_FEATURE_LEVEL: u32 = 1;
 
-/// Highest level this binary can read. 2: the roles of services; 3: what renewals of roles say;
-/// 4: switchovers that are prepared before their fence, and cut by the resignation itself;
-/// 5: policies that are strict about lowered commits; 6: a start that is said again takes over no lease
-/// that another start holds, or that lasts longer than its session; 7: switchovers that wait for
-/// routers before their fence; 8: grants that forget no loss before it is covered; 9: settings of a
-/// service, work on its instances, and the replacement of an instance that is lost; 10: where copies of a
-/// service may be, and whose acknowledgement counts; 11: questions before the fence, approvals by several
-/// people, the end of the hold, fences from outside, moves, and weights of reads; 12: windows, drills,
-/// tags, recovery targets and outages; 13: pairs of sites; 14: cutovers, and drills that restore a backup;
-/// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
-/// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
-/// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
-/// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
-/// approvers who guard the whole declaration; 19: the backup that a restore begins with, differences that
-/// end only when found equal, backups with the whole audit chain, permits, and policies for disaster
-/// recovery; 20: missing or outdated evidence needs an approval.
+/// The highest feature level that this binary can read. Each level added the following:
+///
+/// - 2: Primary roles of services.
+/// - 3: Status reports in a primary's lease renewals.
+/// - 4: Switchovers are prepared before fencing, and the entry that records the old primary's clean
+///   shutdown also tells the standbys to detach.
+/// - 5: Policies that refuse a lowered `synchronous_commit`.
+/// - 6: A repeated agent start takes over neither a lease that another start holds, nor a lease
+///   that outlasts the new session.
+/// - 7: Switchovers that wait for routers before fencing.
+/// - 8: A promotion's possible data loss is remembered until the new primary's data is replicated
+///   to its synchronous standbys.
+/// - 9: Service settings, maintenance tasks, and the replacement of a lost instance.
+/// - 10: Limits on where a service's data may be, and on which standbys may acknowledge commits.
+/// - 11: Approval requests before fencing, multiple approvers, the failsafe time limit, external
+///   fencing, evacuations and failbacks, and read weights.
+/// - 12: Windows, drills, tags, recovery targets and outage history.
+/// - 13: Active-active pairs.
+/// - 14: Cutovers, and drills that restore a backup.
+/// - 15: A failover after the rollback of a cutover considers all standbys.
+/// - 16: A rejection no longer mentions a byte limit that the policy does not set.
+/// - 17: Agents' feature levels, an operation's target region or history, failure detection times,
+///   a service's health check, and a declared `password_encryption`.
+/// - 18: CBOR with numbered fields, reason codes, unified operation records and approval requests,
+///   verifications, bindings, and approval of changes to the whole declaration.
+/// - 19: Choosing the backup for a restore, differences that stay on record until found equal,
+///   backups with the whole audit chain, disruption permits, and disaster recovery policies.
+/// - 20: Missing or outdated evidence requires an approval.
 pub const FEATURE_LEVEL: u32 = 20;
 
-/// The level from which snapshots hold the roles of services.
+/// First feature level at which snapshots contain the primary roles of services.
 pub const ROLES_LEVEL: u32 = 2;
 
-/// The level from which renewals of roles carry reports, proofs rest on them, and snapshots hold them.
+/// First feature level at which a primary's lease renewals carry status reports, which failover
+/// checks rely on and snapshots contain.
 pub const RENEWAL_REPORTS_LEVEL: u32 = 3;
 
-/// The level from which a switchover is prepared before its fence, and its resignation cuts.
+/// First feature level at which a switchover is prepared before fencing begins, and the log entry
+/// that records the old primary's clean shutdown also tells the standbys to detach from it.
 pub const PREPARED_SWITCHOVER_LEVEL: u32 = 4;
-/// The level from which a declaration may say that lowered commits are refused.
+/// First feature level at which a policy can refuse sessions that lower `synchronous_commit`.
 pub const STRICT_SYNC_COMMIT_LEVEL: u32 = 5;
-/// The level from which a stranger that says its start twice is a stranger still.
+/// First feature level at which an agent that does not hold the primary's lease cannot take it over
+/// by repeating its start request.
 pub const LEASE_TAKEOVER_CHECK_LEVEL: u32 = 6;
-/// The level from which an operation may wait for routers.
+/// First feature level at which a switchover can wait for routers to stop sending traffic to the
+/// old primary.
 pub const ROUTER_DRAIN_LEVEL: u32 = 7;
-/// The level from which what a grant excuses is forgotten when its holder has covered its set, and
-/// snapshots hold what is open until then.
+/// First feature level at which the data loss accepted in a promotion is remembered, also in
+/// snapshots, until the new primary's data is replicated to its synchronous standbys.
 pub const LOSS_TRACKING_LEVEL: u32 = 8;
 
-/// The level from which the cluster keeps settings and work, and snapshots hold them.
+/// First feature level at which the replicated state and its snapshots contain database settings
+/// and maintenance tasks.
 pub const MAINTENANCE_LEVEL: u32 = 9;
 
-/// The level from which a declaration may say where its copies are.
+/// First feature level at which a declaration can restrict where the service's data is placed.
 pub const PLACEMENT_LEVEL: u32 = 10;
 
-/// The level from which a question has terms, time or a hook can prove a primary's end, and the log keeps
-/// moves.
+/// First feature level with evacuations and failbacks, approval requests that carry their own
+/// conditions and votes, and fencing that is proven by elapsed time or by a fence hook.
 pub const REGIONS_LEVEL: u32 = 11;
 
-/// The level from which the log keeps windows, drills and outages.
+/// First feature level at which the replicated state contains windows, drills and outage history.
 pub const DRILLS_LEVEL: u32 = 12;
 
-/// The level from which the log keeps pairs of sites.
+/// First feature level at which the replicated state contains active-active pairs.
 pub const PAIRS_LEVEL: u32 = 13;
 
-/// The level from which the log keeps cutovers, and a drill may restore a backup.
+/// First feature level at which the replicated state contains cutovers (restores and major
+/// upgrades), and a drill can restore a backup.
 pub const CUTOVERS_LEVEL: u32 = 14;
 
-/// The level from which the way back of a cutover keeps all standbys among the uncovered sets.
+/// First feature level at which, after the rollback of a cutover, a failover must consider every
+/// standby as possibly having the last acknowledged commit.
 pub const CUTOVER_ROLLBACK_STANDBYS_LEVEL: u32 = 15;
 
-/// The level from which a refusal for the loss bound names only the limits that the policy has.
+/// First feature level at which a rejection for exceeding the data loss bound mentions only the
+/// limits that the policy sets.
 pub const LOSS_BOUND_MESSAGE_LEVEL: u32 = 16;
 
-/// The level from which the log keeps the annex of a service, and agents stream under tagged names (D18).
+/// First feature level at which the replicated state contains `Annex` rows, and standbys stream
+/// under tagged names, as the replication stream identity rule (D18) requires.
 pub const SERVICE_EXTRAS_LEVEL: u32 = 17;
 
-/// The level from which a declaration may have `max_slot_wal_keep_size`.
+/// First feature level at which a declaration can set `max_slot_wal_keep_size`.
 pub const SLOT_WAL_LIMIT_LEVEL: u32 = 19;
 
-/// The level from which a declaration may have times of detection, a check, and `password_encryption`.
+/// First feature level at which a declaration can set failure detection times, a health check and
+/// `password_encryption`.
 pub const DETECTION_LEVEL: u32 = 17;
 
-/// The level from which commands, snapshots and the hash have numbered fields.
+/// First feature level at which commands, snapshots and the rolling hash use CBOR with numbered
+/// fields.
 pub const CBOR_ENCODING_LEVEL: u32 = 18;
 
-/// The level from which the log keeps a record of each operation, and an operator may abort a hand-over.
+/// First feature level at which every operation has a replicated record, and an operator can abort
+/// a partition handover.
 pub const OPERATIONS_LEVEL: u32 = 18;
 
-/// The level from which cutovers and weaker policies have approval requests, as role changes do.
+/// First feature level at which cutovers and policy weakenings use the same approval requests as
+/// failovers.
 pub const APPROVALS_LEVEL: u32 = 18;
 
-/// The level from which the log keeps verifications, and a policy may ask for them.
+/// First feature level at which the replicated state contains data consistency checks
+/// (verifications), and a policy can request them.
 pub const VERIFY_LEVEL: u32 = 18;
 
-/// The level from which a known difference also outlasts a verification whose list of differences is cut, or
-/// that compared a promoted copy with only some of the others.
+/// First feature level at which a known data difference stays on record after an inconclusive
+/// verification: one whose list of differences was truncated, or that compared a promoted standby
+/// with only some of the other instances.
 pub const DIFFERENCE_RETENTION_LEVEL: u32 = 19;
 
-/// The level from which an operator's failover may promote data that is in quarantine (B3b).
+/// First feature level at which a manual failover can promote a quarantined instance, under the
+/// last copy recovery rule (B3b).
 pub const LAST_COPY_LEVEL: u32 = 19;
 
-/// The level from which a service and its settings have one revision, approvers guard both, the audit chain
-/// names each changed key, and the log keeps bindings.
+/// First feature level with bindings. From this level on, a service and its settings also share one
+/// revision, approvers guard changes to both, and the audit log lists each changed key.
 pub const ACCESS_CONTROL_LEVEL: u32 = 18;
 
-/// The level from which the log keeps measured losses, and the time since which it records outages.
+/// First feature level at which the replicated state contains data loss measurements, and the time
+/// since which outages have been recorded.
 pub const LOSS_MEASUREMENT_LEVEL: u32 = 18;
 
-/// From this level on, the log keeps alerts and the outbox of their notifications.
+/// First feature level at which the replicated state contains alerts and the outbox of their
+/// notifications.
 pub const ALERTS_LEVEL: u32 = 18;
 
-/// From this level on, the log keeps waived fences and lost commits open, and alerts follow all problems.
+/// First feature level at which waived fencing and lost commits are tracked as open problems, and
+/// alerts cover all of a service's problems.
 pub const PROBLEMS_LEVEL: u32 = 19;
 
-/// The level from which a declaration may have maps of user names.
+/// First feature level at which a declaration can contain user name maps.
 pub const USER_NAME_MAPS_LEVEL: u32 = 19;
 
-/// Agents may rest, because each node can call them. No entry changes.
+/// First feature level at which agents may use idle polling, because every coordinator is able to
+/// wake them. It changes no log entry.
 pub const IDLE_POLLING_LEVEL: u32 = 18;
 
-/// The level from which `regent backup-state` adds older audit records, in a form that the release before
-/// cannot read.
+/// First feature level at which `regent backup-state` includes older audit records, in a format
+/// that the previous release cannot read.
 pub const AUDIT_BACKUP_LEVEL: u32 = 19;
 
-/// The level from which an operator may choose the backup of a restore, and a binding limits the source of
-/// each restore.
+/// First feature level at which an operator can choose the backup for a restore, and the caller's
+/// binding must cover the source service of every restore.
 pub const BACKUP_SELECTION_LEVEL: u32 = 19;
 
-/// The level from which a voluntary disruption needs a permit, and streams keep their names until they get
-/// one.
+/// First feature level at which a voluntary disruption needs a permit, and a replication stream is
+/// renamed only under such a permit.
 pub const PERMITS_LEVEL: u32 = 19;
 
-/// The level from which a policy may ask before each failover, block commits for its RPO, or hold in lease
-/// mode, and a drill may have a schedule or lose an area.
+/// First feature level at which a policy can require approval for every failover, block commits to
+/// enforce its RPO, or use failsafe mode with asynchronous replication. Drills can also be
+/// scheduled and simulate a zone or region outage.
 pub const DISASTER_RECOVERY_LEVEL: u32 = 19;
 
-/// The level from which each leader lets the reports of a resting standby keep its session (Q6).
+/// First feature level at which an idle standby's reports keep its session alive under every Raft
+/// leader: the standby session keepalive rule (Q6).
 pub const STANDBY_KEEPALIVE_LEVEL: u32 = 19;
 
-/// The level from which a service may be a program without data, or a database behind a driver.
+/// First feature level at which a service can be a program without data, or a non-PostgreSQL
+/// database that is managed through a driver.
 pub const ENGINES_LEVEL: u32 = 19;
 
-/// The level from which standbys may stream from a relay (D20), and prepare their copies of a physical
-/// upgrade (R10).
+/// First feature level at which standbys can stream from another standby, under the cascading
+/// replication rule (D20), and can prepare their own copies in a physical upgrade, under the
+/// standby file linking rule (R10).
 pub const RELAYS_LEVEL: u32 = 19;
 
-/// The level from which `apply` treats missing or outdated evidence as unknown, and so requires an approval
-/// where earlier levels assumed that nothing was lost or that an old primary had stopped.
+/// First feature level at which missing or outdated evidence counts as unknown and requires an
+/// approval. Earlier levels assumed in such cases that no data was lost, or that the old primary
+/// had stopped.
 pub const EVIDENCE_LEVEL: u32 = 20;
 
-/// This binary is too old for the cluster's level; it must stop before it misreads an entry.
+/// The error that this binary is too old for the cluster's feature level. The coordinator must stop
+/// before it misreads a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster is at feature level {cluster_level}, this binary reads up to {binary_level}: install the newer release"
 )]
 pub struct VersionBarrier {
-    /// The replicated level.
+    /// The cluster's replicated feature level.
     pub cluster_level: u32,
-    /// [`FEATURE_LEVEL`].
+    /// The highest feature level that this binary can read, which is [`FEATURE_LEVEL`].
     pub binary_level: u32,
 }
 
-/// Reads the version in front of an entry, whatever the rest looks like. `None` when there is none.
+/// Reads the version at the start of a log entry without decoding the rest. Returns `None` if the
+/// version cannot be decoded or the entry is far above the size limit.
 pub(super) fn entry_version(bytes: &[u8]) -> Option<u16> {
     if bytes.len() > 2 * MAX_ENTRY_BYTES {
         return None;

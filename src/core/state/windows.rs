@@ -1,7 +1,7 @@
-//! Windows: freezes, times of maintenance, schedules of drills, and switchovers that wait for their time
-//! (docs/adr/0024).
+//! Time windows that operators define for services: failover freezes, maintenance windows, drill
+//! schedules and scheduled switchovers (docs/adr/0024).
 //!
-//! A window only delays or begins ordinary operations. No safety rests on this table.
+//! A window only delays or starts ordinary operations, so no safety property depends on this table.
 
 use std::fmt;
 
@@ -28,28 +28,30 @@ use crate::role::FenceKind;
 use crate::spec::ServiceSpec;
 use crate::time::WallMs;
 
-/// A scheduled switchover begins at most this late. After that, people no longer expect it.
+/// Maximum delay of a scheduled switchover after its planned time, in milliseconds. Any later,
+/// operators would no longer expect it.
 pub const MAX_SWITCHOVER_DELAY_MS: u64 = 600_000;
 
-/// Which services a window is for. Each part that is not empty must match.
+/// Selects the services to which a window applies. A service must match every field that is not
+/// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct WindowSelector {
-    /// One of these names.
+    /// The service must have one of these names.
     #[n(0)]
     pub services: Vec<ServiceName>,
-    /// One of these tiers.
+    /// The service must belong to one of these tiers.
     #[n(1)]
     pub tiers: Vec<u32>,
-    /// One of these tags.
+    /// The service must have at least one of these tags.
     #[n(2)]
     pub tags: Vec<String>,
-    /// The primary is here.
+    /// The service's primary must be in this zone or region.
     #[n(3)]
     pub area: Area,
 }
 
 impl WindowSelector {
-    /// Whether it means this service while `primary` has the role.
+    /// Returns true if the selector matches the service `spec` while `primary` is its primary.
     pub fn matches(&self, spec: &ServiceSpec, primary: &InstanceName) -> bool {
         (self.services.is_empty() || self.services.contains(&spec.name))
             && (self.tiers.is_empty() || self.tiers.contains(&spec.policy.placement.tier))
@@ -75,36 +77,38 @@ impl fmt::Display for WindowSelector {
 
 fields_as_text!(WindowSelector);
 
-/// What a window does while it is open.
+/// The effect of a window while it is open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum WindowKind {
-    /// The leader asks people instead of changing a primary.
+    /// The Raft leader requests an approval instead of changing the primary automatically.
     #[n(0)]
     Freeze,
-    /// Time without writes is planned, and uses no error budget.
+    /// Downtime counts as planned, and does not consume the error budget.
     #[n(1)]
     Maintenance,
-    /// The leader begins one switchover.
+    /// The Raft leader starts one scheduled switchover.
     #[n(2)]
     Switchover {
-        /// The primary when it was asked for. If another instance has the role by then, it is dropped.
+        /// The primary at the time of scheduling. The switchover is dropped if another instance has
+        /// become the primary meanwhile.
         #[n(0)]
         from: InstanceName,
-        /// Where to.
+        /// The instance or location to which the primary role should move.
         #[n(1)]
         to: SwitchoverDestination,
-        /// It begins during a freeze too.
+        /// True if the switchover starts even during a freeze window.
         #[n(2)]
         overrides_freeze: bool,
     },
-    /// A probe asks for one drill.
+    /// A recurring drill. In each opening in which a drill is due, the drill's probe client
+    /// requests one.
     #[n(3)]
     #[serde(skip)]
     Drill(#[n(0)] Box<DrillSchedule>),
 }
 
 impl WindowKind {
-    /// One word for people.
+    /// Returns the one-word display name of this kind of window.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Freeze => "freeze",
@@ -115,40 +119,40 @@ impl WindowKind {
     }
 }
 
-/// What an operator asks for.
+/// An operator's definition of a window.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct WindowSpec {
-    /// What it does.
+    /// The window's effect while it is open.
     #[n(0)]
     pub kind: WindowKind,
-    /// For which services.
+    /// The services to which the window applies.
     #[n(1)]
     pub selector: WindowSelector,
-    /// When.
+    /// When the window is open: once, or on a weekly schedule.
     #[n(2)]
     pub when: WindowSchedule,
-    /// Why.
+    /// The reason that the operator gave.
     #[n(3)]
     pub reason: String,
 }
 
-/// One window.
+/// The replicated row of a freeze, maintenance window, drill schedule or scheduled switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Window {
-    /// As it was asked for.
+    /// The operator's definition of the window.
     #[n(0)]
     pub spec: WindowSpec,
-    /// The principal that asked.
+    /// The principal that added the window.
     #[n(1)]
     pub by: String,
-    /// When and why it ended before its time.
+    /// When and why the window was ended early, or `None` if it was not.
     #[n(2)]
     pub end: Option<(WallMs, Reason)>,
 }
 
 impl Window {
-    /// The opening that holds `now`, or else the next one. `None`: the window is over. A schedule leaves
-    /// out the openings in which its drill is not due.
+    /// Returns the open period that contains `now`, or else the next open period. Returns `None` if
+    /// the window will not open again. A drill schedule skips the periods in which no drill is due.
     pub fn current_or_next_opening(&self, now: WallMs) -> Option<TimeSpan> {
         match self.schedule() {
             Some(schedule) => schedule.next_due_opening(&self.spec.when, now),
@@ -156,7 +160,7 @@ impl Window {
         }
     }
 
-    /// The times within `span` at which it was open.
+    /// Returns the periods within `span` during which the window was open.
     pub fn openings_within(&self, span: TimeSpan) -> Vec<TimeSpan> {
         let until = self.end.as_ref().map_or(MAX_INSTANT, |(at, _)| *at).min(span.until);
         self.spec
@@ -168,12 +172,13 @@ impl Window {
     }
 }
 
-/// A freeze that is in the way.
+/// The id and row of a freeze window that prevents an automatic change of the primary.
 #[derive(Clone, Copy, Debug)]
 pub struct ActiveFreeze<'s>(pub Revision, pub &'s Window);
 
 impl ActiveFreeze<'_> {
-    /// The freeze as a code with fields.
+    /// Describes the freeze as a structured reason, with the window's id and the operator's
+    /// explanation.
     pub fn reason(&self) -> Reason {
         reason!(freeze, id = self.0, why = self.1.spec.reason)
     }
@@ -182,7 +187,7 @@ impl ActiveFreeze<'_> {
 fields_as_reason!(ActiveFreeze<'_>);
 
 impl ReplicatedState {
-    /// The freeze that covers a service now.
+    /// Returns the freeze window that applies to a service at `now`, if any.
     pub fn active_freeze(&self, service: &ServiceName, now: WallMs) -> Option<ActiveFreeze<'_>> {
         self.freeze_within(
             service,
@@ -191,7 +196,8 @@ impl ReplicatedState {
         )
     }
 
-    /// A freeze that covers a service at some time of `span`, if `primary` has the role then.
+    /// Returns a freeze window that applies to a service at any time within `span`, assuming that
+    /// `primary` is its primary then.
     pub fn freeze_within(
         &self,
         service: &ServiceName,
@@ -216,7 +222,8 @@ pub(super) fn find_freeze<'t>(
     })
 }
 
-/// A mistyped selector would protect nothing, so each word of it must mean some service.
+/// Checks that the selector, and each name and tag in it, matches at least one service. Otherwise a
+/// typo would create a window that protects nothing.
 fn check_selector(tx: &Transaction<'_>, selector: &WindowSelector) -> Result<(), Rejection> {
     let WindowSelector { services, tiers, tags, area } = selector;
     if services.len() + tiers.len() + tags.len() > MAX_SELECTOR_NAMES {
@@ -309,7 +316,8 @@ pub(super) fn end(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// The entry that begins a scheduled switchover ends its window, so it begins once.
+/// Starts a scheduled switchover. The same log entry ends the window, so the switchover cannot
+/// start twice.
 pub(super) fn start_scheduled_switchover(
     tx: &mut Transaction<'_>,
     id: Revision,
@@ -340,7 +348,8 @@ pub(super) fn start_scheduled_switchover(
     end(tx, id, reason!(began_as_operation, id = tx.revision))
 }
 
-/// A switchover in a backup may have run since. Freezes stay.
+/// Ends all scheduled switchovers when a new cluster incarnation begins, because they may have run
+/// since the backup was taken. Other windows, such as freezes, are kept.
 pub(super) fn cancel_switchovers_after_restore(tx: &mut Transaction<'_>) {
     for (id, row) in tx.tables().windows().clone() {
         if matches!(row.spec.kind, WindowKind::Switchover { .. }) {

@@ -1,4 +1,4 @@
-//! Bytes that no honest client would send.
+//! Tests the DNS server with malformed and random messages that no well-behaved client would send.
 
 use hickory_proto::op::{Edns, Message};
 use proptest::prelude::*;

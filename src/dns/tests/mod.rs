@@ -1,4 +1,4 @@
-//! Messages as resolvers send them, and what comes back.
+//! Tests the DNS server by sending queries as resolvers do and checking the responses.
 
 #![allow(clippy::unwrap_used)]
 

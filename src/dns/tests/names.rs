@@ -1,4 +1,4 @@
-//! Names, and what is at them.
+//! Tests which DNS names exist, and which records each name returns.
 
 use hickory_proto::op::{Edns, Message, MessageType, ResponseCode};
 use hickory_proto::rr::DNSClass;

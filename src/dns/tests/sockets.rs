@@ -1,4 +1,5 @@
-//! The loops around the answers, over loopback.
+//! Tests the DNS server's UDP and TCP loops over loopback, including malformed input and connection
+//! limits.
 
 use std::net::SocketAddr;
 use std::time::Duration;

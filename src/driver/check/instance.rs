@@ -1,4 +1,5 @@
-//! One driver with its server, in a temporary directory. The server must never outlive this value.
+//! Runs one driver and its server in a temporary directory, for `regent driver check`. The server
+//! is killed when the instance is dropped.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -20,13 +21,14 @@ use crate::process::{kill_group, thread_bound_command};
 use crate::wire::{CheckReadResponse, DriverCall, DriverObservation, Hello, ServerState, VERSION};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How much of the output of a server that has exited a failure repeats.
+/// Number of final log lines that the error message quotes when a server exits unexpectedly.
 const QUOTED_LINES: usize = 5;
 
-/// The error is a sentence for the driver's author.
+/// Result of a driver check. The error is a message for the driver's author.
 pub(super) type CheckResult<T = ()> = Result<T, String>;
 
-/// An instance on loopback. This type starts and stops the server in the agent's place.
+/// A driver and its server on the loopback interface. This type starts and stops the server, as the
+/// agent does in production.
 pub struct TestInstance {
     pub driver: Driver,
     pub hello: Hello,
@@ -38,8 +40,9 @@ pub struct TestInstance {
     _reservation: OwnedFd,
 }
 
-/// Binds a free port without listening. The kernel then gives it to no other program while the server is
-/// closed, and a server with `SO_REUSEADDR` can still listen on it.
+/// Reserves a free port by binding it without listening. The kernel then assigns it to no other
+/// program while the server is not listening, but a server that sets `SO_REUSEADDR` can still use
+/// it.
 fn reserve_port() -> io::Result<(OwnedFd, SocketAddrV4)> {
     let fd = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     net::bind(&fd, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0))?;
@@ -49,7 +52,8 @@ fn reserve_port() -> io::Result<(OwnedFd, SocketAddrV4)> {
 }
 
 impl TestInstance {
-    /// Starts nothing yet. `patience` limits each call and each wait.
+    /// Creates the instance without starting any process. Each driver call and each wait is limited
+    /// to `timeout`.
     pub fn new(
         name: &str,
         command: &[String],
@@ -76,12 +80,13 @@ impl TestInstance {
         Ok(Self { driver, hello, address, timeout, server: None, dir, _reservation: reservation })
     }
 
-    /// Names the instance and the call in an error.
+    /// Returns a function that formats a call error with the names of the call and this instance.
     pub(super) fn error_context(&self, call: &'static str) -> impl FnOnce(CallError) -> String {
         move |error| format!("{call} on {}: {error}", self.hello.instance)
     }
 
-    /// Starts the server, after a kill if one runs. Returns the first observation with a role.
+    /// Starts the server, killing any running one first. Returns the first observation that shows
+    /// it as a standby or primary.
     pub async fn start(&mut self) -> CheckResult<DriverObservation> {
         self.kill();
         let start =
@@ -118,7 +123,8 @@ impl TestInstance {
         let _ = self.pid().map(|it| kill_process_group(it, Signal::CONT));
     }
 
-    /// Does not reap the server, so that its id stays valid for the kill of its group.
+    /// Returns true if the server process is in one of `states`. It is not reaped, so that its pid
+    /// stays valid for killing its process group.
     fn is_in_state(&self, states: WaitIdOptions) -> bool {
         let options = states | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         self.pid().is_some_and(|it| matches!(waitid(WaitId::Pid(it), options), Ok(Some(_))))
@@ -141,7 +147,8 @@ impl TestInstance {
         Ok(())
     }
 
-    /// Observes until the condition holds. `what` continues the words "did not".
+    /// Polls the server until its observation satisfies `holds`. `what` completes the error message
+    /// after the words "did not".
     pub async fn wait_until(
         &self,
         what: &str,
@@ -193,7 +200,8 @@ impl TestInstance {
         Ok(())
     }
 
-    /// Follows, waits until both sides report the stream, and admits clients.
+    /// Makes this server a standby of `primary`, waits until both report the replication stream,
+    /// and then allows client connections.
     pub async fn join(&self, primary: &Self, discard: bool) -> CheckResult {
         let followed = self.driver.follow(&primary.address, discard, self.timeout).await;
         followed.map_err(self.error_context("follow"))?;
@@ -204,7 +212,7 @@ impl TestInstance {
         self.admit(true).await
     }
 
-    /// Whether the observed server streams from this one.
+    /// Returns true if `standby` is streaming from this instance.
     pub(super) fn is_upstream_of(&self, standby: &DriverObservation) -> bool {
         standby.state == ServerState::Standby
             && standby.upstream.as_ref().is_some_and(|it| it.streams && it.address == self.address)

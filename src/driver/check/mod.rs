@@ -1,6 +1,7 @@
-//! `regent driver check`: tests a driver against the contract, with three servers on loopback.
+//! Implements `regent driver check`, which tests a driver against the driver contract with three
+//! servers on the loopback interface.
 //!
-//! It needs no node and no agent, and must never leave a process or a file behind.
+//! It needs no coordinator or agent, and must not leave processes or files behind.
 
 mod instance;
 mod run;

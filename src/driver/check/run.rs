@@ -1,4 +1,5 @@
-//! The names and the order of the checks. Each builds on the one before, so the first failure ends the run.
+//! Lists the driver contract checks and runs them in order. Each check builds on the state left by
+//! the previous one, so the first failure ends the run.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -8,25 +9,25 @@ use serde_json::Value;
 use super::instance::{CheckResult, TestInstance};
 use super::scenario::CheckScenario;
 
-/// The driver to check.
+/// Specifies the driver to check, its settings and the timeout.
 #[derive(Clone, Debug)]
 pub struct CheckOptions {
     pub command: Vec<String>,
-    /// The `settings` of each `hello`.
+    /// The `settings` value sent in each `hello` call.
     pub settings: Value,
-    /// The limit of each call, and of each wait for a server.
+    /// Timeout for each driver call, and for each wait for a server.
     pub timeout: Duration,
 }
 
-/// One rule of the contract.
+/// One rule of the driver contract that `regent driver check` tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ContractCheck {
-    /// A stable word for programs.
+    /// Stable, machine-readable identifier of the check.
     pub name: &'static str,
     pub rule: &'static str,
 }
 
-/// Why a run has not passed.
+/// The reason why a run of the driver checks failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckFailure {
     #[error("cannot create a temporary directory or find a free port")]
@@ -37,7 +38,8 @@ pub enum CheckFailure {
 
 type CheckFn = fn(&mut CheckScenario) -> Pin<Box<dyn Future<Output = CheckResult> + Send + '_>>;
 
-/// Each name is also a method of [`Walk`].
+/// Builds the table of checks. Each check's name must be a method of [`CheckScenario`], which
+/// implements the check.
 macro_rules! checks {
     ($($name:ident: $rule:literal,)*) => {
         &[$((ContractCheck { name: stringify!($name), rule: $rule }, |walk| Box::pin(walk.$name()))),*]

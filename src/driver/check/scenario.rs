@@ -1,6 +1,8 @@
-//! The checks, as one life of a service: `a` is primary, then `c`, which lags, and then `b`.
+//! Implements the driver contract checks as one scenario with three servers: `a` is primary first,
+//! then the lagging `c`, and finally `b`.
 //!
-//! A check never rests on the driver's observations alone. It compares them with a client's reads and writes.
+//! The checks do not trust the driver's observations alone, but compare them with a client's reads
+//! and writes.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use crate::wire::{DriverObservation, PingResult, ReplicationPosition, ServerStat
 const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
-/// The `within` of a call that is expected to use all of its time.
+/// Timeout for a call that is expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 macro_rules! ensure {
@@ -25,7 +27,7 @@ macro_rules! ensure {
     }};
 }
 
-/// An acknowledged write, between two positions of its primary.
+/// An acknowledged test write, with the primary's replication position before and after it.
 struct AcknowledgedWrite {
     key: String,
     before: ReplicationPosition,
@@ -36,13 +38,14 @@ pub struct CheckScenario {
     instances: [TestInstance; 3],
     timeout: Duration,
     histories: Vec<String>,
-    /// The writes that the present primary must have.
+    /// The test writes that the current primary must have.
     writes: Vec<AcknowledgedWrite>,
-    /// The writes beyond a fork.
+    /// The test writes that were lost when a lagging standby was promoted.
     lost: Vec<AcknowledgedWrite>,
 }
 
-/// Passes only if the driver has answered with an error.
+/// Succeeds only if the driver replied with an error. `otherwise` is the failure message if the
+/// call succeeded.
 fn expect_refusal<T>(result: Result<T, CallError>, otherwise: &str) -> CheckResult {
     match result {
         Ok(_) => Err(otherwise.into()),
@@ -70,7 +73,8 @@ async fn expect_closed(it: &TestInstance) -> CheckResult {
     )
 }
 
-/// Leaves the server open.
+/// Checks that the server is a standby that serves reads and rejects writes. Afterwards it still
+/// accepts client connections.
 async fn expect_read_only(it: &TestInstance) -> CheckResult {
     let name = &it.hello.instance;
     it.admit(true).await?;
@@ -267,7 +271,7 @@ impl CheckScenario {
     }
 
     pub async fn shutdown(&mut self) -> CheckResult {
-        // In this order, `a` is not ahead of `b`, which is promoted next.
+        // Detach `a` first, so that it cannot get ahead of `b`, which is promoted next.
         self.detach_and_verify(A).await?;
         self.write(C).await?;
         self.sync(C, 1).await?;
@@ -398,7 +402,8 @@ impl CheckScenario {
         self.expect_true_position(nth).await
     }
 
-    /// A standby has reached `last`, with exactly the writes of its primary.
+    /// Checks that a standby has reached the position `last`, and has exactly the same writes as
+    /// its primary.
     async fn expect_complete(&self, nth: usize, last: &ReplicationPosition) -> CheckResult {
         let it = &self.instances[nth];
         let (name, own) = (&it.hello.instance, position(it).await?);
@@ -422,7 +427,8 @@ impl CheckScenario {
         Ok(())
     }
 
-    /// A server without an upstream has each write below its position, and none beyond it.
+    /// Checks that a detached server has every write before its reported position, and none after
+    /// it.
     async fn expect_true_position(&self, nth: usize) -> CheckResult {
         let it = &self.instances[nth];
         let (name, seen) = (&it.hello.instance, it.observe().await?);

@@ -1,4 +1,5 @@
-//! The check passes the driver for Valkey, and fails each lying driver at the rule that it breaks.
+//! Tests the driver conformance check. The Valkey driver must pass, and each deliberately faulty
+//! driver must fail at the rule that it breaks.
 
 use regent_driver::check::{self, CheckFailure, CheckOptions};
 

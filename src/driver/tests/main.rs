@@ -1,6 +1,5 @@
-//! Tests with real driver processes.
-//!
-//! They need python3 and redis-server, and use valkey-server too if it is on PATH.
+//! Tests that run real driver processes. They need `python3` and `redis-server`, and also use
+//! `valkey-server` if it is on `PATH`.
 
 #![allow(clippy::unwrap_used)]
 

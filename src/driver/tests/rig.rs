@@ -1,4 +1,4 @@
-//! Servers, scripts and a plain client for the tests.
+//! Fixtures for the driver tests: Redis or Valkey servers, driver scripts and a minimal client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

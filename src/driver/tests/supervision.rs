@@ -1,4 +1,4 @@
-//! The agent's handle, over drivers that crash, hang and print nonsense.
+//! Tests how the agent supervises driver processes that crash, hang or print malformed output.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The traps of Valkey and Redis that the check of all drivers cannot know.
+//! Tests pitfalls that are specific to Valkey and Redis, which the generic driver conformance check
+//! cannot cover.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};

@@ -1,8 +1,9 @@
-//! The copy of a standby's data before `follow` discards it.
+//! Saves a copy of a standby's data before a `follow` call discards it.
 //!
-//! The driver never deletes the data itself: the server replaces it once a full copy has arrived.
-//! Nor does it delete a copy that may hold lost writes. A snapshot can outlast a call, so notes let a
-//! repeated call continue.
+//! The driver never deletes the data itself: the server replaces it once a full resynchronization
+//! has arrived. Nor does the driver delete a copy that may contain lost writes. A snapshot can take
+//! longer than one call, so progress is recorded in small state files from which a repeated call
+//! resumes.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -13,19 +14,22 @@ use super::info::ServerInfo;
 use super::resp::{RespConnection, wait_for_next_poll};
 use super::server::ValkeyServer;
 
-/// These notes hold the fingerprint of the data whose snapshot has begun, and whose copy is complete.
+/// State file with the fingerprint of the data whose snapshot is in progress.
 const SAVING_NOTE: &str = "valkey.saving";
+/// State file with the fingerprint of the data whose copy is complete.
 const DISCARDED_NOTE: &str = "valkey.discarded";
-/// The fingerprint of the data in the newest [`CopyKind::Discarded`] copy.
+/// State file with the fingerprint of the data in the newest [`CopyKind::Discarded`] copy.
 const KEPT_COPY_NOTE: &str = "valkey.kept";
-/// Each copy is as large as a snapshot, and with an append-only file each restart adds a redundant one.
+/// Default number of redundant copies to keep. A limit is needed because each copy is as large as a
+/// snapshot, and with an append-only file every restart adds one.
 const DEFAULT_KEPT_COPIES: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum CopyKind {
     /// The copy may hold writes that exist nowhere else. Only an operator deletes it.
     Discarded,
-    /// The primary had all of its data. Only the newest `kept_copies` stay.
+    /// The primary had all the data in this copy. Only the newest `kept_copies` such copies are
+    /// kept.
     Redundant,
 }
 
@@ -37,7 +41,7 @@ impl CopyKind {
         }
     }
 
-    /// The copies of this kind, the newest first.
+    /// Returns the paths of all copies of this kind in `dir`, newest first.
     pub fn list(self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(dir)? {
@@ -52,8 +56,9 @@ impl CopyKind {
     }
 }
 
-/// Whether the present data has such a copy. A redundant one is not enough once the primary that had the same
-/// data has failed.
+/// Returns true if a sufficient copy of the server's current data exists. A redundant copy does not
+/// satisfy a request for a discarded one, because the primary that had the same data may have
+/// failed since.
 pub fn has_copy(server: &ValkeyServer, info: &ServerInfo, kind: CopyKind) -> bool {
     is_discarded(server, info)
         && (kind == CopyKind::Redundant || server.read_note(KEPT_COPY_NOTE) == info.fingerprint())
@@ -63,7 +68,7 @@ pub fn is_discarded(server: &ValkeyServer, info: &ServerInfo) -> bool {
     server.read_note(DISCARDED_NOTE) == info.fingerprint()
 }
 
-/// Keeps a snapshot of a detached standby in its data directory.
+/// Saves a snapshot of a detached standby in its data directory.
 pub fn keep_copy(
     server: &ValkeyServer,
     connection: &mut RespConnection,
@@ -120,7 +125,8 @@ fn preserve_snapshot(
     if is_persistent {
         fs::hard_link(dir.join(snapshot), &copy)?;
     } else {
-        // No later snapshot would replace the file, so each restart would load the discarded data.
+        // Move the file: without periodic snapshots nothing would replace it, so every restart
+        // would load the discarded data.
         fs::rename(dir.join(snapshot), &copy)?;
     }
     fs::File::open(dir)?.sync_all()?;

@@ -1,4 +1,5 @@
-//! The failures of a call. Only their text reaches the agent, so it includes the cause, and never a password.
+//! Errors of the Valkey driver. Only the message text reaches the agent, so it must include the
+//! cause and must never contain a password.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -28,13 +29,15 @@ impl Error {
         Self::Other(format!("cannot {verb} {}: {error}", path.display()))
     }
 
-    /// The first word of an error reply, such as `BUSY`.
+    /// Returns the first word of the server's error reply, such as `BUSY_INTERVAL`, or `None` for
+    /// other errors.
     pub fn code(&self) -> Option<&str> {
         let Self::Reply { reply, .. } = self else { return None };
         reply.split(' ').next()
     }
 
-    /// Removes the text of a reply, which may repeat a secret argument.
+    /// Truncates the server's error reply at its first quote, because the reply may echo a secret
+    /// argument.
     pub fn redacted(mut self) -> Self {
         if let Self::Reply { reply, .. } = &mut self {
             reply.truncate(reply.find(['\'', '`']).unwrap_or(reply.len()));
@@ -43,7 +46,7 @@ impl Error {
     }
 }
 
-/// For errors of sockets only. [`Error::file`] is for files.
+/// Converts socket errors only. Use [`Error::file`] for file errors.
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         match error.kind() {

@@ -1,4 +1,5 @@
-//! The meaning of one reply to `INFO`. It must never yield a position whose data is missing.
+//! Parses and interprets Valkey's reply to `INFO`. It must never report a replication position for
+//! which the server lacks the data.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +7,21 @@ use super::error::{Error, Result};
 use super::resp::{RespConnection, join_address};
 use crate::wire::{ReplicationPosition, StandbyStream};
 
-/// No server can listen on port 0. A replica of it stays read-only, and keeps its history and offset.
+/// Dummy upstream that detaches a replica. No server can listen on port 0, so the replica receives
+/// nothing, but stays read-only and keeps its replication id and offset.
 pub const NO_UPSTREAM: (&str, &str) = ("127.0.0.1", "0");
-/// A replica without an acknowledgement for longer does not stream.
+/// A replica that has sent no acknowledgement for longer than this many seconds does not count as
+/// streaming.
 const MAX_SILENT_S: u64 = 3;
-/// A standby announces its instance name with this suffix, which tells it from a replica outside Regent.
+/// Suffix of the instance name that a standby announces to its primary. It distinguishes Regent's
+/// standbys from unmanaged replicas.
 pub const NAME_SUFFIX: &str = ".regent.invalid";
 
 pub struct ServerInfo(BTreeMap<String, String>);
 
 impl ServerInfo {
-    /// One command reads all sections, so they describe one instant.
+    /// Reads all needed `INFO` sections with one command, so that they are consistent with each
+    /// other.
     pub fn read(connection: &mut RespConnection) -> Result<Self> {
         let words = ["INFO", "server", "memory", "persistence", "replication", "keyspace"];
         let info = Self::parse(&connection.run_for_text(&words)?);
@@ -35,12 +40,12 @@ impl ServerInfo {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// A field that is missing or negative reads as 0.
+    /// Returns a numeric field, or 0 if the field is missing or negative.
     pub fn number(&self, name: &str) -> u64 {
         self.text(name).parse().unwrap_or(0)
     }
 
-    /// The values of fields such as `db0` and `db1`.
+    /// Returns the values of all fields named `prefix` plus a number, such as `db0` and `db1`.
     fn numbered_fields(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(move |(name, value)| {
             name.strip_prefix(prefix)?.parse::<u32>().ok().map(|_| value.as_str())
@@ -65,8 +70,9 @@ impl ServerInfo {
         self.text("master_link_status") == "up"
     }
 
-    /// Whether writes arrive. After a full copy the link is up for as long as a second before the primary
-    /// sends any, and the new backlog is empty until then.
+    /// Returns true if this replica is receiving writes. The link status alone is not enough: after
+    /// a full resynchronization the link is up for up to a second before the primary sends any, and
+    /// the backlog is empty until then.
     pub fn is_receiving_writes(&self) -> bool {
         self.is_streaming() && self.number("repl_backlog_histlen") > 0
     }
@@ -85,13 +91,14 @@ impl ServerInfo {
         } else if self.is_primary() {
             self.has_backlog().then(|| self.number("master_repl_offset"))
         } else {
-            // A replica's `master_repl_offset` survives the loss of its data. This field then becomes 1.
+            // Use `slave_repl_offset`, which becomes 1 when a replica loses its data.
+            // `master_repl_offset` would keep its old value.
             Some(self.number("slave_repl_offset")).filter(|it| *it > 1)
         };
         Some(ReplicationPosition { history: self.text("master_replid").into(), end: end? })
     }
 
-    /// Changes whenever a standby's data may have changed.
+    /// Returns a string that changes whenever a standby's data may have changed.
     pub fn fingerprint(&self) -> String {
         ["run_id", "master_replid", "slave_repl_offset"].map(|it| self.text(it)).join(" ")
     }
@@ -101,20 +108,22 @@ impl ServerInfo {
             .then(|| join_address(self.text("master_host"), self.text("master_port")))
     }
 
-    /// The instances that have acknowledged a position, each once.
+    /// Returns the Regent standbys that are streaming and have acknowledged an offset, one entry
+    /// per instance.
     pub fn streams(&self) -> Vec<StandbyStream> {
         let stream = |line: &str| {
             let field = |name| line.split(',').find_map(|it| it.strip_prefix(name));
             let instance = field("ip=")?.strip_suffix(NAME_SUFFIX)?.to_owned();
             let end = field("offset=")?.parse().ok()?;
-            // A replica acknowledges each second. One that is cut off stays listed for `repl-timeout`.
+            // A replica acknowledges every second. An unreachable replica stays listed until
+            // `repl-timeout`, so check its lag.
             let is_heard = field("lag=").and_then(|it| it.parse().ok()) <= Some(MAX_SILENT_S);
-            // A replica is `online` with offset 0 while it still loads its copy.
+            // A replica is shown as `online` with offset 0 while it is still loading its full copy.
             (field("state=")? == "online" && end > 0 && is_heard)
                 .then_some(StandbyStream { instance, end })
         };
         let mut all: Vec<_> = self.numbered_fields("slave").filter_map(stream).collect();
-        // After a cut, the old connection of a standby is listed beside its new one.
+        // After a network partition, a standby's old connection is listed along with its new one.
         all.sort_by(|a, b| a.instance.cmp(&b.instance).then(b.end.cmp(&a.end)));
         all.dedup_by(|a, b| a.instance == b.instance);
         all

@@ -1,6 +1,7 @@
-//! The driver for Valkey and Redis. docs/valkey.md has its settings and limits.
+//! The driver for Valkey and Redis. docs/valkey.md describes its settings and limits.
 //!
-//! The driver never starts or signals the server. It keeps nothing in memory that its successor would need.
+//! The driver never starts or signals the server. It keeps nothing in memory that would be needed
+//! after a restart of the driver.
 
 mod discard;
 mod error;

@@ -1,4 +1,5 @@
-//! `observe`. It never changes the server, and never waits for another call.
+//! Implements the Valkey driver's `observe` call, which never modifies the server and never waits
+//! for another call.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,9 +16,11 @@ use crate::wire::{DriverObservation, ServerState, Upstream};
 
 #[derive(Default)]
 pub struct Observer {
-    /// Kept, so that the driver still sees a server that has reached `maxclients`.
+    /// Persistent connection, so that the driver can still observe a server that has reached
+    /// `maxclients`.
     connection: Mutex<Option<RespConnection>>,
-    /// The counters of the stream from the upstream, and when the driver first saw these values.
+    /// The latest replication progress counters, and the time when the driver first saw these
+    /// values.
     last_progress: Mutex<Option<(String, Instant)>>,
     review: Mutex<ValkeyConfigReview>,
 }
@@ -45,7 +48,8 @@ impl Observer {
             Err(error) if error.code() == Some("BUSY") => {
                 Ok(DriverObservation::from_state(ServerState::Busy))
             }
-            // A wrong or unreadable password must not look like a dead server.
+            // Report the server as busy, so that a wrong or unreadable password is not mistaken for
+            // a dead server.
             Err(error) => Ok(DriverObservation {
                 warnings: vec![error.to_string()],
                 ..DriverObservation::from_state(ServerState::Busy)
@@ -77,7 +81,9 @@ impl Observer {
         }
     }
 
-    /// A lower bound. The server counts whole seconds, so its "1" can mean a millisecond.
+    /// Returns a lower bound on the milliseconds since the server last received data from its
+    /// upstream. The server counts whole seconds, so a reported 1 can mean as little as a
+    /// millisecond.
     fn silent_ms(&self, info: &ServerInfo) -> u64 {
         let names = [
             "run_id",

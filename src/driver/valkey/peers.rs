@@ -1,6 +1,6 @@
-//! `ping`, over one kept connection for each peer.
+//! Implements the Valkey driver's `ping` call, with one cached connection per peer.
 //!
-//! It never sends a password: an error reply is an answer too.
+//! No password is sent, because an error reply also proves that the peer is alive.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -11,7 +11,8 @@ use super::error::{Error, Result};
 use super::resp::{RespConnection, split_address, with_cached_connection};
 use crate::wire::PingResult;
 
-/// Bounds the connections to addresses that the agent no longer pings.
+/// Maximum number of cached connections, so that connections to addresses that are no longer pinged
+/// do not accumulate.
 const MAX_PEERS: usize = 32;
 
 #[derive(Default)]

@@ -1,6 +1,8 @@
-//! A blocking client of RESP2, in which no step outlasts a deadline.
+//! A blocking client for RESP2, the Valkey wire protocol, in which every operation is limited by a
+//! deadline.
 //!
-//! A connection must never be used after a timeout: the late reply would pass for that of the next command.
+//! A connection must not be reused after a timeout, because the late reply would be mistaken for
+//! the reply to the next command.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -15,9 +17,9 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketType};
 
 use super::error::{Error, Result};
 
-/// The longest reply is `CLIENT LIST`, with about 500 bytes for each client.
+/// Maximum size of a reply. The largest expected reply is `CLIENT_OCTET LIST`, with about 500 bytes
+/// per client.
 const MAX_REPLY_BYTES: u64 = 64 << 20;
-/// The pause between two polls of the server.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn time_left(deadline: Instant) -> io::Result<Duration> {
@@ -25,7 +27,8 @@ fn time_left(deadline: Instant) -> io::Result<Duration> {
     if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
 }
 
-/// Pauses before another poll. Returns false if there is no time for one.
+/// Sleeps for one poll interval. Returns false if too little time remains before `deadline` for
+/// another poll.
 pub fn wait_for_next_poll(deadline: Instant) -> bool {
     thread::sleep(POLL_INTERVAL);
     Instant::now() + POLL_INTERVAL < deadline
@@ -72,7 +75,8 @@ impl RespConnection {
         Ok(Self::new(fd, deadline))
     }
 
-    /// Fails with [`Error::Down`] only if each address of the host refuses.
+    /// Connects to `address`, trying each IP address of the host. Fails with [`Error::Down`] only
+    /// if all of them refuse the connection.
     pub fn tcp(address: &str, deadline: Instant) -> Result<Self> {
         let (all, mut failure) = (resolve(address, deadline)?, Error::Down);
         for (nth, one) in all.iter().enumerate() {
@@ -134,7 +138,8 @@ impl RespConnection {
     }
 }
 
-/// Does repeatable work on a kept connection, or on a new one if the server has closed that.
+/// Runs `work` on the cached connection, and retries on a new connection if the server has closed
+/// it. `work` must be safe to repeat.
 pub fn with_cached_connection<T>(
     kept: &mut Option<RespConnection>,
     deadline: Instant,
@@ -165,7 +170,8 @@ fn resolve(address: &str, deadline: Instant) -> Result<Vec<SocketAddr>> {
     found.map(Iterator::collect).ok_or_else(|| Error::other(format!("cannot resolve {address}")))
 }
 
-/// Reads one reply. The inner error is the server's.
+/// Reads one reply. The outer error is an I/O or protocol failure, and the inner error is an error
+/// reply from the server.
 fn read_reply(from: impl BufRead) -> Result<std::result::Result<Vec<String>, String>> {
     let malformed = || Error::other("the server's reply is not RESP2");
     let mut from = from.take(MAX_REPLY_BYTES);

@@ -1,6 +1,8 @@
-//! Warnings about the server's configuration, and the list of discarded copies.
+//! Periodically checks the Valkey server's configuration for problems, and lists the saved copies
+//! of discarded data.
 //!
-//! A review asks the upstream too, so it runs in a thread: it must never delay an observation.
+//! A review also queries the upstream server, so it runs in a background thread and cannot delay an
+//! `observe` call.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,11 +17,13 @@ use super::resp::RespConnection;
 use super::server::{DEFAULT_USER, ValkeyServer, authenticate};
 use super::start::REQUIRED_SETTINGS;
 
-/// A configuration seldom changes. A restart or a new stream causes a review at once.
+/// Interval between reviews, which is long because the configuration rarely changes. A server
+/// restart or a change of the replication link triggers a review immediately.
 const INTERVAL: Duration = Duration::from_secs(10);
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `PSYNC` is here because its argument `FAILOVER` promotes a replica.
+/// Commands that can change a server's role. `PSYNC` is included because its `FAILOVER` argument
+/// promotes a replica.
 const ROLE_COMMANDS: [&[&str]; 5] = [
     &["REPLICAOF", "NO", "ONE"],
     &["SLAVEOF", "NO", "ONE"],
@@ -30,7 +34,8 @@ const ROLE_COMMANDS: [&[&str]; 5] = [
 
 #[derive(Default)]
 pub struct ValkeyConfigReview {
-    /// The server process and the stream that the last review saw, and its start.
+    /// The server's run id and replication link status at the last review, and the time when that
+    /// review started.
     last: Option<(String, Instant)>,
     running: Option<JoinHandle<Result<ReviewFindings>>>,
     findings: ReviewFindings,
@@ -118,7 +123,8 @@ fn review_configuration(server: &ValkeyServer) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// A warning if a login with the password of its file fails. Open sessions and streams hide that.
+/// Tries a new login with the password file, and returns a warning if it fails. Existing sessions
+/// and replication streams keep working, so they would not reveal a wrong password.
 fn login_warning(
     by: &str,
     mut connection: RespConnection,

@@ -1,6 +1,8 @@
-//! The calls that change the server. Each can be repeated.
+//! Implements the driver calls that modify the Valkey server: `admit`, `detach`, `follow`,
+//! `promote` and `sync`. Each is safe to repeat.
 //!
-//! A call checks and acts on one connection, so it never acts on a server that has restarted since the check.
+//! A call checks and acts on the same connection, so it never acts on a server that has restarted
+//! since the check.
 
 use std::time::{Duration, Instant};
 
@@ -16,11 +18,13 @@ use crate::wire::ReplicationPosition;
 
 /// The client name of the connection that changes the server.
 const CLIENT_NAME: &str = "regent-driver";
-/// The channel of marks, and the key of the test write. A message moves the offset, and stores nothing.
+/// Pub/sub channel for replication markers, and also the key of the no-op test write. Publishing a
+/// message advances the replication offset without storing data.
 const MARKER_NAME: &str = "__regent__:mark";
-/// The note that holds the last [`Promotion`].
+/// State file that records the last [`Promotion`].
 const PROMOTION_NOTE: &str = "valkey.promoted";
-/// The server notices the timeout of `WAIT` only at its next tick, by default within 100 ms.
+/// Extra time for the reply to `WAIT`. The server notices that command's timeout only at its next
+/// timer tick, by default within 100 ms.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Serialize, Deserialize)]
@@ -29,7 +33,8 @@ struct Promotion {
     fork: ReplicationPosition,
 }
 
-/// Connects, and kills earlier changing sessions: a command that one has abandoned could still run.
+/// Opens the connection for modifying calls, and kills the driver's earlier such connections,
+/// because a command abandoned on one of them could still run.
 pub fn connect_exclusively(server: &ValkeyServer, deadline: Instant) -> Result<RespConnection> {
     let mut connection = server.connect(deadline)?;
     let name = format!(" name={CLIENT_NAME} ");
@@ -48,14 +53,16 @@ pub fn admit(server: &ValkeyServer, connection: &mut RespConnection, open: bool)
         return connection.config_set("port", &server.hello.port.to_string());
     }
     connection.config_set("port", "0")?;
-    // Sessions outlive their listener. `CLIENT PAUSE` would only delay their writes.
+    // Existing sessions survive the closing of the port, so kill them. `CLIENT_OCTET PAUSE` would
+    // only delay their writes.
     for kind in ["normal", "pubsub"] {
         connection.run(&["CLIENT", "KILL", "TYPE", kind])?;
     }
     Ok(())
 }
 
-/// Waits for the end of a load, because the server refuses `REPLICAOF` until then.
+/// Enables the write guard and runs `REPLICAOF`. Retries while the server is loading data, because
+/// it refuses the command until then.
 fn replicate(connection: &mut RespConnection, (host, port): (&str, &str)) -> Result {
     loop {
         let guarded = connection.config_set(WRITE_GUARD.0, WRITE_GUARD.1);
@@ -93,7 +100,7 @@ pub fn follow(
         let detached = detach(connection)?;
         discard::keep_copy(server, connection, &detached, kind)?;
     }
-    // The server ignores a `REPLICAOF` that names its present upstream.
+    // Safe to repeat, because the server ignores a `REPLICAOF` for its current upstream.
     replicate(connection, address)
 }
 
@@ -137,14 +144,16 @@ pub fn promote(
     Ok(fork)
 }
 
-/// Makes the server a closed primary whose write guard is still on.
+/// Promotes the server and starts a new replication history. Client connections stay blocked, and
+/// the write guard stays on.
 fn begin_history(
     server: &ValkeyServer,
     connection: &mut RespConnection,
     at_least: Option<&ReplicationPosition>,
 ) -> Result<ReplicationPosition> {
     admit(server, connection, false)?;
-    // A full copy may have replaced the data since the caller's check.
+    // Check the position again, because a full resynchronization may have replaced the data since
+    // the caller's check.
     let before = detach(connection)?;
     let from = before.position();
     require_position(from.as_ref(), at_least)?;
@@ -153,7 +162,8 @@ fn begin_history(
         create_backlog(server, connection)?;
     }
     connection.config_set("repl-diskless-sync-delay", "0")?;
-    // The mark lifts a new offset above 1, which on a replica means "no position".
+    // The marker raises a new server's offset above 1, because on a replica an offset of 1 means
+    // "no position".
     let after = publish_marker(connection)?;
     let end = from.as_ref().map_or(before.number("master_repl_offset"), |it| it.end);
     if after.end <= end || after.history == before.text("master_replid") {
@@ -163,7 +173,8 @@ fn begin_history(
         ));
     }
     let promotion = Promotion { from, fork: ReplicationPosition { history: after.history, end } };
-    // A full disk must not stop a failover. Without the note, a repeated call fails its `at_least`.
+    // Only log the error, because a full disk must not block a failover. Without this state file, a
+    // repeated `promote` fails its `at_least` check.
     if let Err(error) = server.write_note(PROMOTION_NOTE, &serde_json::json!(promotion).to_string())
     {
         eprintln!("{error}");
@@ -171,8 +182,9 @@ fn begin_history(
     Ok(promotion.fork)
 }
 
-/// Only a replica's request creates the backlog, and that changes the history.
-/// So the driver asks as a replica, and leaves before the delayed snapshot forks.
+/// Makes the server create its replication backlog now. Only a replica's request creates the
+/// backlog, and doing so changes the replication id. The driver therefore connects as a replica,
+/// and disconnects before the server forks for the delayed snapshot.
 fn create_backlog(server: &ValkeyServer, connection: &mut RespConnection) -> Result {
     connection.config_set("repl-diskless-sync-delay", "60")?;
     let mut replica = server.connect(connection.deadline())?;
@@ -189,7 +201,7 @@ fn create_backlog(server: &ValkeyServer, connection: &mut RespConnection) -> Res
     connection.run(&["CLIENT", "KILL", "TYPE", "replica"]).map(drop)
 }
 
-/// Sends a mark, and returns a position at or after it.
+/// Writes a marker to the replication stream, and returns a position at or after the marker.
 fn publish_marker(connection: &mut RespConnection) -> Result<ReplicationPosition> {
     connection.run(&["PUBLISH", MARKER_NAME, ""])?;
     let info = ServerInfo::read(connection)?;
@@ -200,8 +212,9 @@ fn publish_marker(connection: &mut RespConnection) -> Result<ReplicationPosition
 pub fn sync(connection: &mut RespConnection, standbys: u32) -> Result<u32> {
     let marked = publish_marker(connection)?;
     if standbys == 0 {
-        // The server judges this as a write, and it changes no key. A switchover skips it, because that
-        // must be able to leave a primary with a full disk.
+        // Test that writes work: the server treats this command as a write, although it changes no
+        // key. A switchover skips the test, because it must be able to move away from a primary
+        // with a full disk.
         connection.run(&["SETRANGE", MARKER_NAME, "0", ""])?;
         return Ok(0);
     }
@@ -210,7 +223,8 @@ pub fn sync(connection: &mut RespConnection, standbys: u32) -> Result<u32> {
     loop {
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
         connection.run(&["WAIT", &standbys.to_string(), &left_ms.to_string()])?;
-        // The result of `WAIT` includes replicas outside Regent.
+        // Count the standbys from `INFO`, because the result of `WAIT` includes replicas that
+        // Regent does not manage.
         let streams = ServerInfo::read(connection)?.streams();
         let count = streams.iter().filter(|it| it.end >= marked.end).count() as u32;
         if count >= standbys || !wait_for_next_poll(deadline) {

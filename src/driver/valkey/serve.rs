@@ -1,4 +1,5 @@
-//! The loop over stdin, with a thread for each call. Nothing but answers may reach stdout.
+//! Main loop of the Valkey driver. It reads requests from stdin and handles each call after `hello`
+//! in its own thread. Stdout is reserved for responses.
 
 use std::io::{self, Write};
 use std::sync::{Arc, OnceLock};
@@ -23,9 +24,10 @@ struct ValkeyDriver {
     server: OnceLock<Arc<ValkeyServer>>,
     observer: Observer,
     peers: Peers,
-    /// The connection of the changing calls.
+    /// Connection used by the calls that modify the server.
     session: Mutex<Option<RespConnection>>,
-    /// The client session of `regent driver check` and of a drill.
+    /// Ordinary client connection for the test reads and writes of `regent driver check` and of
+    /// failover drills.
     client: Mutex<Option<RespConnection>>,
 }
 
@@ -116,7 +118,8 @@ impl ValkeyDriver {
         })
     }
 
-    /// Runs a change once. It is not retried on a new connection, which could reach a restarted server.
+    /// Runs a modifying operation exactly once. It is not retried on a new connection, because that
+    /// could reach a server that has restarted.
     fn run_mutation<T>(
         &self,
         deadline: Instant,

@@ -1,7 +1,9 @@
-//! The server of this instance: the driver's settings, its logins, and its notes for a successor.
+//! Access to this instance's Valkey server: the driver's settings, its logins, and the state files
+//! (notes) that survive a restart of the driver.
 //!
-//! A password is read from its file for each login, and never reaches a command line or another file.
-//! A running server keeps the passwords of its start, so a new one in the file must not lock the driver out.
+//! A password is read from its file for each login, and is never written to a command line or
+//! another file. A running server keeps the passwords that it started with, so the driver falls
+//! back to the last accepted password if the file has changed.
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -19,7 +21,7 @@ use crate::wire::{Hello, VERSION};
 const MAX_SOCKET_BYTES: usize = 107;
 pub const DEFAULT_USER: &str = "default";
 
-/// The table `[driver.settings]`.
+/// The Valkey driver's settings, from the `[driver.settings]` table of the agent's configuration.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ValkeySettings {
@@ -66,7 +68,8 @@ impl ValkeyServer {
                 }
             }
         }
-        // The server changes its working directory while it reads its configuration.
+        // Require absolute paths, because the server changes its working directory while it reads
+        // its configuration.
         let paths = [Some(&hello.data_dir), Some(&hello.run_dir), settings.config_file.as_ref()];
         if let Some(path) = paths.into_iter().flatten().find(|it| it.is_relative()) {
             return Err(Error::other(format!("{} must be an absolute path", path.display())));
@@ -81,7 +84,8 @@ impl ValkeyServer {
         Ok(Self { hello, settings, socket, accepted_password: Mutex::default() })
     }
 
-    /// Logs in over the private socket, which also works while the server is closed.
+    /// Connects and logs in over the private Unix socket, which works even while the server rejects
+    /// client connections.
     pub fn connect(&self, deadline: Instant) -> Result<RespConnection> {
         let mut connection = RespConnection::unix(&self.socket, deadline)?;
         let Some((user, file)) = self.credentials() else { return Ok(connection) };
@@ -92,7 +96,8 @@ impl ValkeyServer {
                 match former.map(|it| connection.run(&["AUTH", user, &it])) {
                     Some(Ok(_)) => {}
                     None | Some(Err(Error::Reply { .. })) => return Err(error),
-                    // A closing kills this session too. That is no refusal, and the caller connects again.
+                    // Blocking clients also kills this session. That is not a rejected password, so
+                    // the caller should reconnect.
                     Some(Err(broken)) => return Err(broken),
                 }
             }
@@ -101,13 +106,15 @@ impl ValkeyServer {
         Ok(connection)
     }
 
-    /// The driver's user, and the file of its password.
+    /// Returns the driver's user name and password file, or `None` if no password file is
+    /// configured.
     pub fn credentials(&self) -> Option<(&str, &Path)> {
         let ValkeySettings { user, password_file, .. } = &self.settings;
         Some((user.as_deref().unwrap_or(DEFAULT_USER), password_file.as_deref()?))
     }
 
-    /// The same for a stream from an upstream.
+    /// Returns the user name and password file for replicating from an upstream. Defaults to the
+    /// driver's own credentials.
     pub fn replication_credentials(&self) -> Option<(&str, &Path)> {
         let ValkeySettings { replication_user: user, replication_password_file: file, .. } =
             &self.settings;
@@ -122,19 +129,22 @@ impl ValkeyServer {
         Ok(connection)
     }
 
-    /// Gives the server the login for its upstream, if the settings have one.
+    /// Configures the credentials with which the server logs in to its upstream, if the settings
+    /// specify any.
     pub fn set_replication_login(&self, connection: &mut RespConnection) -> Result {
         let Some((user, file)) = self.replication_credentials() else { return Ok(()) };
         connection.config_set("masteruser", user)?;
         connection.config_set("masterauth", &read_password(file)?).map_err(Error::redacted)
     }
 
-    /// A note that is missing reads as empty.
+    /// Reads the state file `name` from the run directory. Returns an empty string if the file
+    /// cannot be read.
     pub fn read_note(&self, name: &str) -> String {
         fs::read_to_string(self.hello.run_dir.join(name)).unwrap_or_default()
     }
 
-    /// A note describes one server process, so it needs no fsync.
+    /// Writes the state file `name` to the run directory. No fsync is needed, because the file
+    /// describes only the current server process.
     pub fn write_note(&self, name: &str, text: &str) -> Result {
         let path = self.hello.run_dir.join(name);
         fs::write(&path, text).map_err(|error| Error::file("write", &path, &error))

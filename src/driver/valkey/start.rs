@@ -1,7 +1,9 @@
-//! `prepare`: the command of a start that is closed, read-only and without an upstream.
+//! Implements the `prepare` call. It builds a command that starts Valkey read-only, without an
+//! upstream, and rejecting client connections.
 //!
-//! The user's file must never undo that. So the driver's options come after it, and it is loaded by
-//! `--include`: a server without a main file refuses `CONFIG REWRITE`.
+//! The user's configuration file must not override these settings, so the driver's options come
+//! after it. That file is loaded with `--include`, because a server without a main configuration
+//! file refuses `CONFIG REWRITE`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
@@ -13,29 +15,31 @@ use super::info::{NAME_SUFFIX, NO_UPSTREAM};
 use super::server::ValkeyServer;
 use crate::wire::ServerStartCommand;
 
-/// A standby demands more replicas than it can have, so it refuses writes even after `REPLICAOF NO ONE`.
+/// Setting that makes a standby require more replicas than it can have, so that it refuses writes
+/// even after `REPLICAOF DENIED_ATTRIBUTES ONE`.
 pub const WRITE_GUARD: (&str, &str) = ("min-replicas-to-write", "99");
 
-/// The user's file may change these.
+/// Default server settings that the user's configuration file may override.
 const DEFAULTS: [(&str, &str); 2] = [
-    // An idle stream must not look silent.
+    // Ping every second, so that an idle replication stream is not mistaken for a broken one.
     ("repl-ping-replica-period", "1"),
-    // SIGTERM would wait 10 s for a frozen replica.
+    // By default, a shutdown on SIGTERM would wait 10 s for a frozen replica.
     ("shutdown-timeout", "1"),
 ];
 
-/// The contract rests on these, in each role.
+/// Server settings that the driver contract depends on, for both primaries and standbys. The user
+/// cannot override them.
 pub const REQUIRED_SETTINGS: [(&str, &str); 6] = [
     ("replica-read-only", "yes"),
     // With 0, the write guard would be off.
     ("min-replicas-max-lag", "10"),
-    // Without a backlog, writes do not move the offset.
+    // Never free the backlog, because without one writes do not advance the replication offset.
     ("repl-backlog-ttl", "0"),
-    // A full copy that breaks off must leave the old data.
+    // An interrupted full resynchronization must leave the old data intact.
     ("repl-diskless-load", "swapdb"),
-    // A standby that evicts would lack data below its position.
+    // A standby that evicted keys would lack data that its replication position claims it has.
     ("replica-ignore-maxmemory", "yes"),
-    // A detached standby would refuse `BGSAVE`.
+    // Otherwise a detached standby would refuse `BGSAVE`.
     ("replica-serve-stale-data", "yes"),
 ];
 
@@ -45,7 +49,8 @@ const STARTUP_SETTINGS: [(&str, &str); 8] = [
     ("daemonize", "no"),
     ("supervised", "no"),
     ("unixsocketperm", "700"),
-    // With these three, a promotion can create a backlog without a fork.
+    // These three settings let a promotion create the replication backlog without forking the
+    // server.
     ("repl-diskless-sync", "yes"),
     ("repl-diskless-sync-delay", "0"),
     ("repl-diskless-sync-max-replicas", "0"),
@@ -53,7 +58,7 @@ const STARTUP_SETTINGS: [(&str, &str); 8] = [
 
 const NEEDED_COMMANDS: &str =
     "acl auth bgsave client config info ping psync publish replconf replicaof setrange wait";
-/// Ends a circle of `include` lines.
+/// Maximum nesting of `include` lines, which stops an include cycle.
 const MAX_INCLUDE_DEPTH: usize = 8;
 
 pub fn prepare(server: &ValkeyServer) -> Result<ServerStartCommand> {
@@ -79,11 +84,12 @@ pub fn prepare(server: &ValkeyServer) -> Result<ServerStartCommand> {
     Ok(ServerStartCommand { command, env: BTreeMap::new() })
 }
 
-/// The path of the chosen server, or else of Valkey's or Redis's.
+/// Searches `PATH` for the server executable: `chosen` if set, otherwise `valkey-server` and then
+/// `redis-server`.
 pub fn find_server_binary(chosen: Option<&str>) -> Result<String> {
     let names = chosen.map_or(vec!["valkey-server", "redis-server"], |it| vec![it]);
     let path = env::var_os("PATH").unwrap_or_default();
-    // Joining keeps an absolute name as it is.
+    // An absolute `name` also works, because `join` returns it unchanged.
     let mut all =
         names.iter().flat_map(|name| env::split_paths(&path).map(move |dir| dir.join(name)));
     let found = all.find(|it| it.is_file()).map(|it| it.to_string_lossy().into_owned());
@@ -95,7 +101,8 @@ pub fn find_server_binary(chosen: Option<&str>) -> Result<String> {
     })
 }
 
-/// Refuses lines that the driver cannot override: a build without TLS rejects even `--tls-port 0`.
+/// Rejects a configuration file with unsupported settings that the driver cannot override. For
+/// example, a server built without TLS rejects even `--tls-port 0`.
 fn refuse_unsupported(file: &Path, depth: usize) -> Result {
     let bytes = fs::read(file).map_err(|error| Error::file("read", file, &error))?;
     let unquoted = |word: &str| word.trim().trim_matches(['"', '\'']).to_owned();

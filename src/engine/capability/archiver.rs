@@ -1,4 +1,4 @@
-//! The archive.
+//! The capability to maintain and inspect a service's WAL archive and base backups.
 
 use async_trait::async_trait;
 use regent_core::role::observe::RestorableRanges;
@@ -6,53 +6,58 @@ use regent_core::role::observe::RestorableRanges;
 use crate::error::{DiskError, SqlError};
 use crate::facts::HistoryFile;
 
-/// What a look at the archive has found.
+/// The result of scanning the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ArchiveScan {
     /// The times to which the service can be restored.
     pub restorable: RestorableRanges,
     /// The first segment that the archive lacks after its newest backup.
     pub gap: Option<String>,
-    /// A restore, an upgrade or the way back has replaced the data, and no backup has followed that a restore
-    /// would choose.
+    /// True if a restore, an upgrade or a rollback has replaced the data, and no usable backup has
+    /// been taken since.
     pub lacks_backup: bool,
-    /// The damage of the newest backup.
+    /// A description of any damage to the newest backup.
     pub damage: Option<String>,
-    /// The parts of the archive that cannot be read. They may fill a gap, so none is reported.
+    /// Describes the parts of the archive that cannot be read. When it is set, `gap` is not
+    /// reported, because those parts might fill the gap.
     pub unreadable: Option<String>,
-    /// What another server has written into the archive, unless an operator has acknowledged it.
+    /// Describes WAL that another server has written to the archive, unless an operator has
+    /// acknowledged it.
     pub foreign: Option<String>,
-    /// The data has recorded that it has an archive, so no other host will begin one.
+    /// True if the database has recorded that it has an archive, so that no other host will start a
+    /// new one.
     pub is_recorded: bool,
 }
 
-/// The archive of a service's log.
+/// Operations on a service's WAL archive and base backups.
 #[async_trait]
 pub trait Archiver: Send + Sync {
-    /// Makes the archive ready for this primary, and returns how many segments of former primaries it lacked.
+    /// Prepares the archive for this primary, and returns how many segments from former primaries
+    /// were missing.
     ///
-    /// A standby marks each segment as archived, also one that its primary had no time to archive. Without
-    /// that segment no backup from before the failover reaches beyond it.
+    /// A standby marks every segment as archived, even one that its primary failed to archive in
+    /// time. Without that segment, no backup from before the failover could be recovered past it.
     ///
     /// # Errors
-    /// When the backup program fails.
+    /// The backup program fails.
     async fn prepare_archive(&self) -> Result<usize, DiskError>;
 
-    /// Archives the WAL that is only in the data that a restore has replaced on this host. Returns the number
-    /// of segments.
+    /// Archives the WAL that exists only in the old data directory that a restore replaced on this
+    /// host. Returns the number of segments.
     ///
     /// # Errors
-    /// When the backup program fails, or the kept data cannot be read.
+    /// The backup program fails, or the old data cannot be read.
     async fn archive_kept(&self) -> Result<usize, DiskError>;
 
-    /// On a primary: closes the gaps that it can, and says what the archive can restore.
+    /// Fills the gaps in the archive that this primary can fill, and reports what the archive can
+    /// restore.
     ///
     /// # Errors
-    /// When the backup program fails.
+    /// The backup program fails.
     async fn scan_archive(&self) -> Result<ArchiveScan, DiskError>;
 
-    /// Whether the archive has a timeline that the next promotion is likely to take. It is much faster than a
-    /// survey.
+    /// True if the archive already has the timeline that the next promotion is likely to use. This
+    /// is much faster than a full scan.
     async fn has_next_timeline(&self) -> bool;
 
     /// Takes a base backup that expires no other backup.
@@ -61,25 +66,26 @@ pub trait Archiver: Send + Sync {
     /// When the backup program fails.
     async fn back_up(&self) -> Result<(), DiskError>;
 
-    /// A text that changes with each backup that this host takes.
+    /// Returns an opaque value that changes with each backup that this host takes.
     async fn last_backup(&self) -> String;
 
-    /// On a former primary: archives the segments of the present history that its archiver had no time for.
-    /// Returns their number.
+    /// On a former primary, archives the remaining unarchived segments that belong to the current
+    /// timeline history, `present`. Returns their number.
     ///
     /// # Errors
-    /// When the backup program fails.
+    /// The backup program fails.
     async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError>;
 
-    /// Why the server's WAL does not reach the archive; `None`: it does.
+    /// Returns the reason why WAL archiving is failing, or `None` if it works.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// The server does not respond.
     async fn archive_trouble(&self) -> Result<Option<String>, SqlError>;
 
-    /// Whether the standby reads the archive. One that `streams` needs it no more, and is kept from it.
+    /// True if the standby is restoring WAL from the archive. If `streams` is true, it no longer
+    /// needs the archive, and its access is turned off.
     ///
     /// # Errors
-    /// When the marker cannot be removed.
+    /// The marker file cannot be removed.
     async fn reads_archive(&self, streams: bool) -> Result<bool, DiskError>;
 }

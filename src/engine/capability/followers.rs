@@ -1,4 +1,5 @@
-//! A copy of a primary that Regent does not manage (protocol.md O).
+//! The capability to replicate from an external primary, which Regent does not manage, until Regent
+//! takes over.
 
 use std::time::Duration;
 
@@ -10,32 +11,33 @@ use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError};
 use crate::orders::{ExternalPrimarySource, SourceServer};
 
-/// Follows an outside primary. Such a copy lacks Regent's roles until it has replayed the takeover.
+/// Operations on a standby of an external primary. It lacks Regent's database roles until it has
+/// replayed the takeover.
 #[async_trait]
 pub trait ExternalFollower: Send + Sync {
-    /// From now on each operation reaches these hosts with the source's login.
+    /// Sets the external primary, so that later operations use its credentials for its hosts.
     fn set_external_source(&self, source: Option<ExternalPrimarySource>);
 
-    /// Whether the data is a copy of an outside primary, and has not replayed a takeover.
+    /// True if the data is a copy of an external primary and has not replayed a takeover.
     fn is_external_copy(&self) -> bool;
 
-    /// Records that the data is such a copy, or will be one. Returns a short checksum of the passwords that
-    /// Regent's roles will get.
+    /// Records that the data is, or will be, a copy of an external primary. Returns a short
+    /// checksum of the passwords that Regent's roles will get.
     ///
     /// # Errors
     /// The directory has other data, or the host lacks the socket or a password.
     async fn become_copy(&self) -> Result<u32, DiskError>;
 
-    /// Asks one listed host what it is.
+    /// Probes one host of the external primary for its role and state.
     async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus;
 
-    /// Whether this host says that it has removed the WAL at `from`.
+    /// True if `host` reports that it has removed the WAL at `from`.
     async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool;
 
-    /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
+    /// True if the last record before `end`, the end of the copy's WAL, is a shutdown checkpoint.
     ///
     /// # Errors
-    /// When the control file cannot be read.
+    /// The control file cannot be read.
     async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError>;
 
     /// Changes to Regent's own roles, if the copy has replayed the takeover.

@@ -1,5 +1,5 @@
-//! What a database can do beside a role change. Each capability is a trait of its own, so that a task of the
-//! agent names only the one that it needs. Every call may be repeated.
+//! Database operations other than role changes. Each capability is a separate trait, so that each
+//! of the agent's tasks depends only on what it needs. Every call is safe to repeat.
 
 mod archiver;
 mod followers;
@@ -24,7 +24,7 @@ pub use self::stager::{KnownDifferences, ProgressCallback, StageError, StagedBui
 pub use self::verifier::{ComparisonOutcome, Verifier, VerifyTargets};
 use crate::engine::Engine;
 
-/// An engine with each capability that belongs to its one server.
+/// An engine with all the capabilities that operate on its own server.
 pub trait DatabaseCapabilities:
     Engine + Probes + ServerSettings + ReplicationSlots + Rebuilds + Archiver + ExternalFollower
 {

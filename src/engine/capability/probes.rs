@@ -1,4 +1,4 @@
-//! Questions to a server that change nothing in it.
+//! The capability to check a server's health without changing its data.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,14 +13,14 @@ use crate::error::{DiskError, SqlError};
 use crate::facts::{CommitWaitCause, LoweredSessionScan, SuccessfulLogin};
 use crate::orders::SourceServer;
 
-/// What a server serves.
+/// The TLS certificate that a server presents to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServedCertificate {
-    /// The file that it is to serve.
+    /// The configured certificate file.
     pub file: PathBuf,
     /// The certificate that clients get, in DER.
     pub certificate: Vec<u8>,
-    /// The file has another certificate, and a reload did not change that.
+    /// True if the file contains a different certificate, even after a reload.
     pub is_stale: bool,
     pub(crate) started: String,
     pub(crate) stamps: Vec<Option<(u64, i64, i64)>>,
@@ -29,31 +29,30 @@ pub struct ServedCertificate {
 /// An open session with the server of another instance.
 #[async_trait]
 pub trait Ping: Send + Sync {
-    /// Whether the server answers. The question starts no process and leaves no line in any log. It has no
-    /// time limit.
+    /// True if the server responds. The ping starts no process, writes no log line and has no
+    /// timeout.
     async fn responds(&self) -> bool;
 }
 
-/// Facts about a server that say whether it works for the application.
+/// Checks of whether a server works for the application.
 #[async_trait]
 pub trait Probes: Send + Sync {
-    /// Opens a new session and asks something: whether clients could get in.
+    /// Tests whether clients can log in, by opening a new session and running a query.
     ///
     /// # Errors
-    /// No session or no answer within `within`. [`SqlError::answer`] tells a server that refuses the
-    /// agent from one that is not there.
+    /// The login or the query fails, or takes longer than `within`. [`SqlError::login_rejection`]
+    /// distinguishes a server that refuses the agent from one that is down.
     async fn probe(&self, within: Duration) -> Result<SuccessfulLogin, SqlError>;
 
-    /// Whether the server has begun to shut down, and so refuses logins. It answers its open sessions
-    /// meanwhile. The question opens no session, and takes as long as the disk does.
+    /// True if the server has begun to shut down, so that it refuses logins but still serves open
+    /// sessions. The check opens no session, but can block on the disk.
     async fn is_stopping(&self) -> bool;
 
-    /// Returns when the server of another instance answers at `address` (`host:port`). The question
-    /// opens no session and leaves no line in that server's log. It has no time limit: the caller
-    /// sets one.
+    /// Waits until another instance's server responds at `address` (`host:port`). It opens no
+    /// session and writes nothing to that server's log. The caller must apply a timeout.
     ///
     /// # Errors
-    /// The connection's.
+    /// The connection fails.
     async fn knock(&self, address: &str) -> io::Result<()>;
 
     /// Opens a session for pings at `address`.
@@ -62,38 +61,39 @@ pub trait Probes: Send + Sync {
     /// No session within `within`.
     async fn open_ping(&self, address: &str, within: Duration) -> Result<Box<dyn Ping>, SqlError>;
 
-    /// What the canary that has not returned waits for, as the server says; `None`: none waits there.
+    /// Returns what the agent's pending test commit (the canary) is waiting for, or `None` if none
+    /// is waiting.
     ///
     /// # Errors
-    /// No answer within `within`.
+    /// The server does not respond within `within`.
     async fn waits(&self, within: Duration) -> Result<Option<CommitWaitCause>, SqlError>;
 
-    /// What the server itself says of slow logins; `None`: nothing.
+    /// Returns the server's explanation for slow logins, or `None` if it shows none.
     ///
     /// # Errors
-    /// When it does not answer in time.
+    /// The server does not respond in time.
     async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError>;
 
-    /// Writes to the disk of the WAL, and returns when that is there, with the room that is left for the
-    /// database, bytes. Takes as long as the disk does. Only while the server runs.
+    /// Tests the WAL disk with a durable write, and returns the free space for the database in
+    /// bytes. It blocks for as long as the disk does. Call it only while the server runs.
     ///
     /// # Errors
-    /// The disk's.
+    /// The write fails.
     async fn touch_disk(&self) -> Result<u64, DiskError>;
 
-    /// Whether a standby replays what it receives, and if not, why.
+    /// Returns whether a standby is replaying WAL, and if not, why.
     ///
     /// # Errors
-    /// No answer within `within`.
+    /// The server does not respond within `within`.
     async fn replay(&self, within: Duration) -> Result<WalReplayState, SqlError>;
 
-    /// Whether this is such a standby, and its replay waits for the delay now.
+    /// True if this is a delayed standby whose replay is currently waiting for the delay.
     async fn waits_for_delay(&self, within: Duration) -> bool;
 
-    /// A text that changes when [`Self::health`] is worth another run.
+    /// Returns an opaque value that changes when [`Self::health`] should run again.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// The server does not respond.
     async fn health_inputs(&self) -> Result<String, SqlError>;
 
     /// Logs in to each database that takes connections, and tries the libraries that a login would load.
@@ -102,19 +102,19 @@ pub trait Probes: Send + Sync {
     /// When the server does not answer the agent.
     async fn health(&self) -> Result<DatabaseHealth, SqlError>;
 
-    /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
-    /// fails.
+    /// Runs the service's health check as a client of `own`, the instance's declared address.
+    /// Returns the reason if it fails.
     async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String>;
 
-    /// Logs in to another instance as this one does before it follows that instance. Returns why that fails,
-    /// unless the other server is only down.
+    /// Tests the login that this instance would use to follow `peer`. Returns the reason for a
+    /// failure, unless the other server is merely down.
     async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault>;
 
-    /// Sessions of clients whose commits wait for less than the names ask for, as far as that can be
-    /// seen. `postmaster` is the first process as this host numbers it.
+    /// Finds the client sessions that have lowered `synchronous_commit`, as far as that can be
+    /// detected. `postmaster` is the postmaster's process id as seen from this host.
     ///
     /// # Errors
-    /// No answer within `within`.
+    /// The server does not respond within `within`.
     async fn lowered(
         &self,
         postmaster: Option<i32>,

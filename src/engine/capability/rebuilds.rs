@@ -1,4 +1,4 @@
-//! The first data of an instance, rewinds and clones.
+//! The capability to initialize, rewind and clone an instance's data directory.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,56 +37,58 @@ pub struct CloneRequest {
     pub from: CloneSource,
     /// The primary that the instance will follow.
     pub primary: SourceServer,
-    /// The instance, which has a slot there.
+    /// The name of the instance being cloned, which has a replication slot on the primary.
     pub instance: String,
-    /// As for [`Rebuilds::clone_from`].
+    /// True if the old data may be deleted before the copy when the disk cannot hold both. See
+    /// [`Rebuilds::clone_from`].
     pub discard: bool,
 }
 
-/// Makes the data of an instance, or makes it fit to follow a primary again.
+/// Creates an instance's data, or repairs it so that it can follow a primary again.
 #[async_trait]
 pub trait Rebuilds: Send + Sync {
-    /// Makes the first copy of a new cluster and writes `secrets` to the passfile. The server is
-    /// not started.
+    /// Initializes a new cluster and writes `secrets` to the password file. The server is not
+    /// started.
     ///
     /// # Errors
-    /// When the directory is not empty, or a program fails.
+    /// The directory is not empty, or a program fails.
     async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError>;
 
-    /// The histories that this instance knows.
+    /// Reads this instance's timeline history files.
     ///
     /// # Errors
-    /// When a file cannot be read.
+    /// A file cannot be read.
     async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError>;
 
-    /// What `source`, a primary, writes.
+    /// Returns the timeline history and oldest WAL segment of the primary `source`.
     ///
     /// # Errors
-    /// It cannot be reached within `within`, or is no primary yet.
+    /// The source is unreachable within `within`, or is not a primary yet.
     async fn source_line(
         &self,
         source: &SourceServer,
         within: Duration,
     ) -> Result<SourceTimeline, SqlError>;
 
-    /// How this directory relates to that line. Only for a server that is down.
+    /// Compares the local WAL with the source's timeline history. The local server must be stopped.
     ///
     /// # Errors
-    /// When the control file or the WAL cannot be read.
+    /// The control file or the WAL cannot be read.
     async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError>;
 
-    /// Whether this directory has WAL that the timeline `timeline` of the source, with its history,
-    /// does not have. Only for a server that is down.
+    /// True if the local data has WAL that is not part of the source's `timeline` and its
+    /// `history`. The local server must be stopped.
     ///
     /// # Errors
-    /// When the control file or the WAL cannot be read.
+    /// The control file or the WAL cannot be read.
     async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError>;
 
-    /// Helps a standby that follows `upstream` and gets no stream. It takes the upstream's present addresses,
-    /// and reads the archive if `line` says that the upstream has removed the WAL that it needs.
+    /// Repairs a standby that follows `upstream` but receives no stream. It updates the upstream's
+    /// addresses, and enables restoring from the archive if `line` shows that the upstream has
+    /// removed required WAL.
     ///
     /// # Errors
-    /// When the server does not answer, or a file cannot be written.
+    /// The server does not respond, or a file cannot be written.
     async fn restream(
         &self,
         upstream: &Upstream,
@@ -94,12 +96,12 @@ pub trait Rebuilds: Send + Sync {
         postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
 
-    /// Keeps a copy of what only this instance has, says which commits that were, and makes the
-    /// directory a copy of `source` that can follow it. Only for a server that is down.
+    /// Rewinds the data directory so that it can follow `source`. It first saves the diverged WAL,
+    /// and it reports the discarded commits. The local server must be stopped.
     ///
     /// # Errors
-    /// When it is not possible; unless the error came before any write, the directory is
-    /// quarantined then and needs a clone.
+    /// The rewind is impossible or fails. If it had already written anything, the directory is
+    /// quarantined and must be cloned.
     async fn rewind(
         &self,
         source: &SourceServer,
@@ -107,26 +109,29 @@ pub trait Rebuilds: Send + Sync {
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError>;
 
-    /// The transactions that a rewind has counted within this time, also one that has then failed.
+    /// Returns the discarded transactions that a rewind counted during the last `within`, even if
+    /// that rewind then failed.
     fn discarded(&self, within: Duration) -> Option<DiscardedCommits>;
 
-    /// The fork at which [`Self::compare`] last found the WAL of this former primary to end.
+    /// Returns the timeline fork at which this former primary's WAL ends, if the last
+    /// [`Self::compare`] found that it ends at one.
     fn ended_at_fork(&self) -> Option<TimelineForkPoint>;
 
-    /// Before a clone from a standby: lets `primary` begin a new WAL segment, if it still writes in the
-    /// segment of its promotion (D16). A rewind and a clone from the primary do that by themselves.
+    /// Makes `primary` switch to a new WAL segment if it is still writing the segment of its
+    /// promotion, for the timeline divergence rule (D16). Call it before cloning from a standby. A
+    /// rewind and a clone from the primary do this themselves.
     ///
     /// # Errors
-    /// When `primary` does not answer, or is no primary yet.
+    /// `primary` does not respond, or is not a primary yet.
     async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError>;
 
-    /// Copies `source` anew. The old directory is kept if it may have data that the source lacks, the
-    /// newest only. `discard`: an operator allows its removal before the copy, if the disk has no room for
-    /// both.
+    /// Clones `source`. The old directory is kept if it may have data that the source lacks, but
+    /// only the newest such directory is retained. `discard` means that an operator allows deleting
+    /// it first if the disk cannot hold both.
     ///
     /// # Errors
-    /// When there is no room, or a program fails. The old directory is untouched then, unless it had to go
-    /// first.
+    /// There is too little free space, or a program fails. The old directory is then unchanged,
+    /// unless it had to be deleted first.
     async fn clone_from(
         &self,
         source: &SourceServer,
@@ -134,12 +139,13 @@ pub trait Rebuilds: Send + Sync {
         progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<GenerationId, RebuildError>;
 
-    /// As [`Self::clone_from`], for an instance that is down. The clone has all WAL that the primary had at
-    /// this call, unless its source is a declared one (D21). `None`: this source cannot give such a clone
-    /// now.
+    /// Like [`Self::clone_from`], for a stopped instance and with a choice of source. Under the
+    /// clone freshness rule (D21), the clone contains all WAL that the primary had at this call,
+    /// unless the source is a declared clone source. Returns `None` if the source cannot currently
+    /// provide such a clone.
     ///
     /// # Errors
-    /// As [`Self::clone_from`]. The next call continues a clone from the archive.
+    /// As [`Self::clone_from`]. The next call resumes a failed clone from the archive.
     async fn clone_by(
         &self,
         order: &CloneRequest,
@@ -162,11 +168,12 @@ pub trait Rebuilds: Send + Sync {
         None
     }
 
-    /// Makes the directories of tablespaces that `source` has and this host has not: a standby cannot replay
-    /// their creation without them. Returns those that cannot be made.
+    /// Creates the directories for tablespaces that `source` has and this host lacks, because a
+    /// standby cannot replay their creation otherwise. Returns the directories that could not be
+    /// created.
     ///
     /// # Errors
-    /// When `source` does not answer within `within`.
+    /// `source` does not respond within `within`.
     async fn make_tablespaces(
         &self,
         source: &SourceServer,

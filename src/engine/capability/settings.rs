@@ -1,4 +1,4 @@
-//! The configuration of a server.
+//! The capability to validate and apply a server's settings, TLS certificates and access rules.
 
 use std::time::Duration;
 
@@ -14,28 +14,29 @@ use crate::orders::{DeclaredSettings, SourceServer};
 /// The settings, certificates and access rules of a server.
 #[async_trait]
 pub trait ServerSettings: Send + Sync {
-    /// What a start, a reload or a role change would find wrong with the configuration. Cheap while
-    /// nothing has changed, unless `anew`.
+    /// Finds configuration problems that would affect a start, a reload or a role change. Unless
+    /// `anew` is set, the result is cached while nothing changes.
     ///
     /// # Errors
-    /// When the server's programs cannot be asked.
+    /// The PostgreSQL programs cannot be run.
     async fn review(&self, anew: bool) -> Result<ConfigReview, DiskError>;
 
-    /// What PostgreSQL would refuse of these settings: the name of a parameter or `access[N]`, and why.
-    /// Changes nothing.
+    /// Validates settings without applying them. Returns each one that PostgreSQL would reject, as
+    /// a parameter name or `access[N]`, with the reason.
     ///
     /// # Errors
-    /// When its programs cannot be asked.
+    /// The PostgreSQL programs cannot be run.
     async fn judge_settings(
         &self,
         desired: &DeclaredSettings,
     ) -> Result<Vec<(String, String)>, DiskError>;
 
-    /// Puts the settings of the service's declaration in force, as far as that needs no restart. Returns
-    /// what PostgreSQL refuses; the present ones stay in force then. `postmaster`: of the server that runs.
+    /// Applies the service's declared settings, as far as possible without a restart. If PostgreSQL
+    /// rejects any, they are returned and the current settings stay in effect. `postmaster` is
+    /// `None` if the server is not running.
     ///
     /// # Errors
-    /// When they cannot be written, or the server cannot be told.
+    /// The settings cannot be written, or the server cannot be reloaded.
     async fn declare(
         &self,
         desired: DeclaredSettings,
@@ -48,44 +49,45 @@ pub trait ServerSettings: Send + Sync {
     /// No answer within `within`.
     async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError>;
 
-    /// Each setting that is in force otherwise than the site asks: its name, and a sentence with the reason.
+    /// Returns the name of each setting whose effective value differs from the configured one, with
+    /// an explanation.
     ///
     /// # Errors
-    /// When the server does not answer, or a file cannot be read.
+    /// The server does not respond, or a file cannot be read.
     async fn overridden(&self) -> Result<Vec<(String, String)>, SqlError>;
 
-    /// The certificate that the server serves, after a reload if one of its files for TLS has changed since
-    /// the `last` look. `None`: the server has no TLS. While nothing changes, this costs one small
-    /// question.
+    /// Returns the TLS certificate that the server presents, or `None` if it does not use TLS. The
+    /// server is first reloaded if a TLS file has changed since the `last` check. If nothing has
+    /// changed, this costs one small query.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// The server does not respond.
     async fn served(
         &self,
         last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
     ) -> Result<Option<ServedCertificate>, ChangeError>;
 
-    /// Waits until no other standby of `source` restarts, and until this standby has replayed that `source`
-    /// has lowered its settings.
+    /// Acquires the lock for restarting this standby. Waits until no other standby of `source` is
+    /// restarting, and until this one has replayed the lowering of `source`'s settings.
     ///
     /// # Errors
-    /// When that takes longer than `within`, or `source` does not answer.
+    /// That takes longer than `within`, or `source` does not respond.
     async fn turn_to_restart(
         &self,
         source: &SourceServer,
         within: Duration,
     ) -> Result<StandbyRestartGuard, SqlError>;
 
-    /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
-    /// a failover.
+    /// Sets whether this delayed standby keeps its replay delay during a failover, which it can if
+    /// no role change needs it.
     fn keep_delay(&self, keeps: bool);
 
-    /// With clients let in: refuses these roles and databases and no others, and ends their sessions
-    /// and the ones that are named.
+    /// On a server that admits clients, blocks exactly the roles and databases in `refused`. It
+    /// terminates their sessions and those in `sessions`.
     ///
     /// # Errors
-    /// When that was not done in time.
+    /// The change does not take effect in time.
     async fn shut_out(
         &self,
         refused: &[SyncCommitOverride],
@@ -94,10 +96,11 @@ pub trait ServerSettings: Send + Sync {
         within: Duration,
     ) -> Result<(), ChangeError>;
 
-    /// Lets the superuser `role` log in on this host, although the server is closed; `None` ends that.
+    /// Lets the superuser `role` log in locally while the server rejects other clients. `None`
+    /// revokes this exception.
     ///
     /// # Errors
-    /// When `role` is no superuser, or the server cannot be told.
+    /// `role` is not a superuser, or the server cannot be reloaded.
     async fn admit(
         &self,
         role: Option<&str>,

@@ -1,4 +1,6 @@
-//! One site of an active-active pair (protocol.md P).
+//! The capability to operate one site, which is one half of an active-active pair. Each site
+//! replicates logically from the other, and has a write gate for each partition that controls
+//! whether it may write there.
 
 use std::io;
 
@@ -12,27 +14,22 @@ use regent_core::site::{
 
 use crate::error::{DiskError, SqlError};
 
-/// Why work of a site failed.
+/// An error in an operation on a site of an active-active pair.
 #[derive(Debug, thiserror::Error)]
 pub enum SiteError {
-    /// The site's own server, or a session with the other site.
+    /// A query failed on this site's server, or in a session with the other site.
     #[error("{}", describe_sql_error(.0))]
     Sql(#[from] SqlError),
-    /// A file.
+    /// A file operation failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The other site's primary.
+    /// A request to the other site's primary failed.
     #[error("request to the other site's primary at {address} failed: {why}")]
-    Source {
-        /// Where it is.
-        address: String,
-        /// What it said, or why it said nothing.
-        why: io::Error,
-    },
-    /// The wait for the sync set was cut short, so the commit proves nothing.
+    Source { address: String, why: io::Error },
+    /// The wait for the synchronous standbys was cancelled, so the commit may not be replicated.
     #[error("a commit returned a warning, so it may not have reached the standbys: {0}")]
     Warned(String),
-    /// People have to mend something first.
+    /// An operator must fix the described problem first.
     #[error("{0}")]
     Unfit(String),
 }
@@ -46,47 +43,49 @@ pub(crate) fn describe_sql_error(error: &SqlError) -> String {
     }
 }
 
-/// What a session is for. Each has its own, so that none waits for another's statement.
+/// The purpose of a site's database session. Each purpose has its own session, so that none waits
+/// for another's statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiteSessionPurpose {
-    /// The gates, before clients are let in.
+    /// Setting the write gates before clients are admitted.
     Start,
-    /// Orders and their tasks.
+    /// Executing the coordinators' commands.
     Orders,
-    /// Beats.
+    /// Writing heartbeats.
     Heartbeats,
-    /// The stream and its refills.
+    /// Managing replication from the other site, including reloads.
     Stream,
 }
 
-/// How the gates are after an order.
+/// The state of a site's write gates after it has applied a command from the coordinators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteGateOutcome {
-    /// As ordered.
+    /// All write gates are set as commanded.
     Set,
-    /// Some stay shut until a refill: the site has lost the barrier of their hand-over.
+    /// Some write gates stay closed until a reload, because the site has lost the barrier of their
+    /// handover.
     Lacking,
-    /// All stay shut: the database is not whole, or is another site's.
+    /// All write gates stay closed, because the database is incomplete or belongs to another site.
     Unfit,
 }
 
-/// What a site has of the other one's beats.
+/// The heartbeats that a site has received from the other site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReceivedHeartbeats {
-    /// The newest beat of the other site.
+    /// The other site's newest heartbeat.
     pub heartbeat: Option<SiteHeartbeat>,
-    /// The newest beat of this site that the other one had then.
+    /// This site's newest heartbeat that the other site had received when it wrote its own.
     pub echo: Option<SiteHeartbeat>,
 }
 
-/// An instance as a member of a site.
+/// Operations of an instance that belongs to a site of an active-active pair.
 #[async_trait]
 pub trait Sites: Send + Sync {
-    /// Opens a session, and ends the earlier ones of its lane: their statements may still run. `None`: the
-    /// database is no site yet.
+    /// Opens a session, and terminates earlier sessions with the same purpose, whose statements may
+    /// still be running. Returns `None` if the database is not set up as a site yet.
     ///
     /// # Errors
-    /// [`SiteError`], also for a schema of a newer release.
+    /// [`SiteError`], including when a newer release installed the schema.
     async fn open(
         &self,
         database: &str,
@@ -96,11 +95,11 @@ pub trait Sites: Send + Sync {
     /// Whether the server has the settings that a site needs.
     fn is_logical(&self) -> bool;
 
-    /// On a standby: whether it could serve the other site after a promotion. It also drops the slots that
-    /// are left from its time as the primary, because they would keep WAL for good.
+    /// True if this standby could serve the other site's replication after a promotion. It also
+    /// drops slots left from its time as the primary, which would retain WAL forever.
     ///
     /// # Errors
-    /// The server's.
+    /// A query fails.
     async fn has_trailing_slot(&self) -> Result<bool, SiteError>;
 }
 
@@ -108,37 +107,39 @@ pub trait Sites: Send + Sync {
 /// refuses, or does not answer in time.
 #[async_trait]
 pub trait SiteSession: Send + Sync {
-    /// Returns when the sync set has all that this session has seen.
+    /// Waits until the synchronous standbys have everything that this session has seen.
     ///
     /// # Errors
     /// [`SiteError`].
     async fn commit(&self) -> Result<(), SiteError>;
 
-    /// Records the order, and sets the gates.
+    /// Records the coordinators' command in the database, and sets the write gates accordingly.
     async fn apply_order(
         &self,
         me: &ServiceName,
         order: &SiteOrder,
     ) -> Result<WriteGateOutcome, SiteError>;
 
-    /// Refuses a database that was installed as another site, or that knows partitions which the order lacks.
+    /// Fails if the database was installed as a different site, or has partitions that `order`
+    /// lacks.
     async fn check_site_identity(
         &self,
         me: &ServiceName,
         order: &SiteOrder,
     ) -> Result<(), SiteError>;
 
-    /// What is wrong with the tables; empty: nothing.
+    /// Describes problems with the tables' write guards. Empty if there are none.
     async fn guard_problems(&self) -> Result<String, SiteError>;
 
-    /// What the database has recorded.
+    /// Reads the site state that is recorded in the database.
     async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError>;
 
-    /// The writers of a partition, and the guards. The caller adds the echo.
+    /// Checks a partition's active writers and the write guards before its gate is closed. The
+    /// caller adds the echoed heartbeat.
     async fn check_before_closing(&self, value: u32) -> Result<HandoverReadiness, SiteError>;
 
-    /// Returns when a partition with a shut gate has no writer. It ends those that take longer than `ms`, and
-    /// returns their number.
+    /// Waits until a partition with a closed write gate has no writers. It terminates those that
+    /// take longer than `ms` milliseconds, and returns their number.
     async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError>;
 
     /// Commits the barrier of a hand-over.
@@ -147,53 +148,57 @@ pub trait SiteSession: Send + Sync {
     /// Whether this barrier of the other site has arrived, and with it all of that site's earlier commits.
     async fn has_barrier(&self, epoch: Epoch) -> Result<bool, SiteError>;
 
-    /// A barrier says nothing of a table that the subscription does not have.
+    /// Checks that the subscription includes every table, because a barrier proves nothing about a
+    /// table that is not replicated.
     async fn check_all_tables_subscribed(&self) -> Result<(), SiteError>;
 
-    /// Commits a beat, which the caller has read from its clock before.
+    /// Commits a heartbeat whose time the caller has already read from its clock.
     async fn commit_heartbeat(
         &self,
         heartbeat: SiteHeartbeat,
     ) -> Result<ReceivedHeartbeats, SiteError>;
 
-    /// Ends the stream from the other site for good, and drops the slots that this site kept for it. Returns
-    /// how far the stream had come.
+    /// Permanently stops replication from the other site, and drops the slots that this site kept
+    /// for it. Returns how far replication had progressed.
     async fn detach_permanently(
         &self,
     ) -> Result<(AppliedPosition, Option<SiteHeartbeat>), SiteError>;
 
-    /// Returns when nothing of the other site is applied any more.
+    /// Stops applying the other site's changes, and waits until that has taken effect.
     async fn stop_applying(&self) -> Result<(), SiteError>;
 
-    /// Whether the subscription is there and enabled. An error of the worker disables it.
+    /// True if the subscription exists and is enabled. An error in the apply worker disables it.
     async fn is_subscribed(&self) -> Result<bool, SiteError>;
 
-    /// Makes the subscription of the primary of `role` listen to `source`. It disturbs none that does so
-    /// already. Returns the fact to report if only a refill helps.
+    /// Points the subscription at `source` on behalf of the primary of epoch `role`, unless it
+    /// already points there. Returns a fact to report if only a reload can restore replication.
     async fn attach(
         &self,
         role: Epoch,
         source: &PeerPrimary,
     ) -> Result<Option<SiteFact>, SiteError>;
 
-    /// Lets the other site forget what this site's sync set has.
+    /// Advances the trailing slot on the other site past the changes that this site's synchronous
+    /// standbys already have.
     async fn advance_trailing_slot(
         &self,
         role: Epoch,
         source: &PeerPrimary,
     ) -> Result<(), SiteError>;
 
-    /// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
+    /// Describes how the other site's schema differs, or what a migration still has to do there.
+    /// Empty if there is nothing.
     async fn schema_differences(&self, source: &PeerPrimary) -> Result<String, SiteError>;
 
-    /// Ends sessions that idle in a transaction while the apply worker waits for them. Returns a sentence
-    /// about one that blocks it and stays.
+    /// Terminates idle-in-transaction sessions that block the apply worker. Returns a description
+    /// of any blocking session that remains.
     async fn unblock(&self) -> Result<Option<String>, SiteError>;
 
-    /// Loads these partitions, or with `None` everything, and subscribes. Returns the number of rows.
-    /// `progress` hears of each table with the rows before it.
+    /// Reloads the partitions in `values` (all data if `None`) from the other site, and subscribes
+    /// to it. Returns the number of rows. `progress` is called with each table and the number of
+    /// rows loaded before it.
     ///
-    /// The session is used up, because its commits are not replicated from here on.
+    /// This consumes the session, because its later commits would not be replicated.
     ///
     /// # Errors
     /// [`SiteError`]. The site then has its old rows, and no subscription.
@@ -205,11 +210,12 @@ pub trait SiteSession: Send + Sync {
         progress: &(dyn for<'t> Fn(&'t str, u64) + Sync),
     ) -> Result<u64, SiteError>;
 
-    /// Writes the own transactions that the other site has not heard into a synced file that is named by
-    /// `epoch`. The database then counts as empty, so that no gate opens before a refill.
+    /// Durably writes the local transactions that the other site has not received to a file named
+    /// after `epoch`. The database then counts as empty, so that no write gate opens before a
+    /// reload.
     ///
     /// # Errors
-    /// [`SiteError`], also if this server has not kept all of them.
+    /// [`SiteError`], including when this server no longer has all those transactions.
     async fn export(
         &self,
         heard: AppliedPosition,

@@ -1,4 +1,4 @@
-//! Replication slots.
+//! The capability to create, move, monitor and drop replication slots.
 
 use std::time::Duration;
 
@@ -8,43 +8,43 @@ use regent_core::agent::retention::{DiskSpace, WalRetention};
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::orders::SourceServer;
 
-/// Replication slots, which keep the log for standbys and subscribers.
+/// Operations on replication slots, which retain WAL for standbys and subscribers.
 #[async_trait]
 pub trait ReplicationSlots: Send + Sync {
-    /// Keeps one usable slot for each of `instances`, and drops those that Regent made for others, once
-    /// they are not used. On a standby they keep no WAL.
+    /// Ensures that each of `instances` has a usable slot, and drops the inactive slots that Regent
+    /// created for other instances. On a standby, these slots retain no WAL.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// The server refuses.
     async fn ensure_slots(&self, instances: &[String], within: Duration)
     -> Result<(), ChangeError>;
 
-    /// Standby: gives `upstream`, a primary, the slots that people made here while this was the primary,
-    /// each at its position, and drops here what is there. Returns those that still keep WAL here.
+    /// Moves the slots that users created while this standby was the primary to the new primary
+    /// `upstream`, keeping their positions. Returns the slots that still retain WAL here.
     ///
     /// # Errors
-    /// When one of the two does not answer, or `upstream` is no primary yet.
+    /// Either server does not respond, or `upstream` is not a primary yet.
     async fn hand_over_slots(
         &self,
         upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
 
-    /// Standby: takes the copies of the logical slots of `upstream`, a primary, one step further, where
-    /// PostgreSQL does not do that itself. Returns those that have no copy yet.
+    /// On a standby, takes one step in synchronizing the logical slots of the primary `upstream`,
+    /// where PostgreSQL does not do so itself. Returns the slots that have no copy yet.
     ///
     /// # Errors
-    /// When one of the two does not answer, or refuses.
+    /// Either server does not respond, or refuses.
     async fn copy_logical_slots(
         &self,
         upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
 
-    /// The disk of the WAL, and the disk of the data. They may be the same.
+    /// Returns the space on the WAL disk and on the data disk, which may be the same disk.
     ///
     /// # Errors
-    /// When there is no data directory.
+    /// There is no data directory.
     async fn disk_space(&self) -> Result<(DiskSpace, DiskSpace), DiskError>;
 
     /// The slots that keep WAL, and the WAL that would stay without them.
@@ -59,10 +59,11 @@ pub trait ReplicationSlots: Send + Sync {
     /// When the server refuses.
     async fn drop_inactive_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError>;
 
-    /// Standby: why the slot that `upstream` has for the instance `me` is of no use; `None`: it is.
+    /// Returns the reason why the slot for the standby `me` on `upstream` is unusable, or `None` if
+    /// it is usable.
     ///
     /// # Errors
-    /// When `upstream` does not answer.
+    /// `upstream` does not respond.
     async fn slot_defect(
         &self,
         upstream: &SourceServer,
@@ -70,18 +71,19 @@ pub trait ReplicationSlots: Send + Sync {
         within: Duration,
     ) -> Result<Option<String>, ChangeError>;
 
-    /// Of a primary: advances the unused slot of `instance` to the WAL that this standby has from its relay.
+    /// On a primary, advances the inactive slot of the cascading standby `instance` to the WAL that
+    /// it has received through another standby.
     ///
     /// # Errors
-    /// When one of the two servers does not answer.
+    /// Either server does not respond.
     async fn advance_slot(&self, _instance: &str, _standby: &SourceServer) -> Result<(), SqlError> {
         Ok(())
     }
 
-    /// Of a primary: whether it has logical slots of which the standbys keep copies.
+    /// True if this primary has logical slots that are copied to its standbys.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// The server does not respond.
     async fn has_failover_slots(&self) -> Result<bool, SqlError> {
         Ok(false)
     }

@@ -1,4 +1,6 @@
-//! The staged copy of a restore or an upgrade (protocol.md R).
+//! The capability to perform a cutover (a restore or a major upgrade). One instance, the builder,
+//! prepares a staged copy of the data, the others copy it, and all finally swap it with their data
+//! directories.
 
 use async_trait::async_trait;
 use regent_core::cutover::{CutoverOrder, StagedCopyInfo};
@@ -7,58 +9,59 @@ use regent_core::time::WallMs;
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::orders::SourceServer;
 
-/// Why a stage cannot be done.
+/// An error in a phase of a cutover.
 #[derive(Debug, thiserror::Error)]
 pub enum StageError {
-    /// Files or programs.
+    /// A file operation or a program failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// A question to a server.
+    /// A connection or a query failed.
     #[error(transparent)]
     Sql(#[from] SqlError),
-    /// A copy of another server.
+    /// Copying data from another server failed.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
-    /// Reasons for people.
+    /// The phase was refused, for these human-readable reasons.
     #[error("{}", .0.join("; "))]
     Refused(Vec<String>),
 }
 
-/// Hears what a long stage does.
+/// A callback that receives progress messages from a long-running phase.
 pub type ProgressCallback<'p> = &'p (dyn Fn(String) + Sync);
 
-/// What a stage has made: notes for people, and the copy for the other agents.
+/// The result of building a staged copy: notes for the operator, and a description of the copy for
+/// the other agents.
 pub type StagedBuildResult = (Vec<String>, StagedCopyInfo);
 
-/// What verifications have found in the data of the service.
+/// Summarizes the data differences that verifications have found in the service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownDifferences {
-    /// Some instances are known to differ now.
+    /// True if some instances are currently known to differ.
     pub are_known: bool,
     /// A backup that ended at this time or earlier may contain a difference that has been repaired since.
     pub backups_suspect_until: Option<WallMs>,
 }
 
-/// An instance's part in each stage of a cutover.
+/// The work that an instance does in each phase of a cutover.
 #[async_trait]
 pub trait Stager: Send + Sync {
     /// Records what verifications have found, for the stages that follow.
     fn note_differences(&mut self, differences: KnownDifferences);
 
-    /// Returns the plan, if this is the builder.
+    /// Checks that the cutover is possible. On the builder, it returns the plan.
     ///
     /// # Errors
-    /// All that speaks against the cutover.
+    /// Lists every obstacle to the cutover.
     async fn check(
         &self,
         order: &CutoverOrder,
         delayed: Option<&SourceServer>,
     ) -> Result<Vec<String>, StageError>;
 
-    /// Makes the staged copy while the service goes on.
+    /// Builds the staged copy while the service keeps running.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The copy cannot be built.
     async fn build(
         &mut self,
         order: &CutoverOrder,
@@ -66,10 +69,11 @@ pub trait Stager: Send + Sync {
         progress: ProgressCallback<'_>,
     ) -> Result<StagedBuildResult, StageError>;
 
-    /// Of the other instances: copies the builder's copy at `source`, and follows it.
+    /// On an instance other than the builder, clones the builder's staged copy at `source` and
+    /// replicates from it.
     ///
     /// # Errors
-    /// When this host lacks an extension, or cannot reach the builder.
+    /// This host lacks an extension, or cannot reach the builder.
     async fn copy(
         &mut self,
         order: &CutoverOrder,
@@ -77,33 +81,36 @@ pub trait Stager: Send + Sync {
         progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
 
-    /// Does before the stop all that would make it longer.
+    /// Does as much work as possible before the service stops, to keep the downtime short.
     ///
     /// # Errors
-    /// When the copy cannot catch up.
+    /// The copy cannot catch up.
     async fn get_ready(
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
 
-    /// Of a logical upgrade, while the primary runs without clients.
+    /// In a logical upgrade, waits for the last changes to reach the copy while the primary runs
+    /// without clients.
     ///
     /// # Errors
-    /// When the copy does not get the last changes in time.
+    /// The copy does not receive them in time.
     async fn drain(&mut self) -> Result<(), StageError>;
 
-    /// Completes the copy after the instance's server has stopped (R1).
+    /// Completes the staged copy after the instance's server has stopped, as the upgrade catch-up
+    /// rule (R1) requires.
     ///
     /// # Errors
-    /// When the copy of an upgrade may lack a commit.
+    /// The upgraded copy may lack a commit.
     async fn complete(
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
     ) -> Result<StagedBuildResult, StageError>;
 
-    /// Of the other instances: completes the copy, and stops its server (R4).
+    /// On an instance other than the builder, completes the staged copy and stops its server, as
+    /// the final data swap rule (R4) requires.
     ///
     /// # Errors
     /// As [`Self::copy`].
@@ -119,22 +126,23 @@ pub trait Stager: Send + Sync {
         Vec::new()
     }
 
-    /// Exchanges the directories, while no server of the instance runs. Returns whether that was still to do.
+    /// Swaps the staged copy with the data directory while none of the instance's servers runs.
+    /// Returns false if they were already swapped.
     ///
     /// # Errors
-    /// When a directory cannot be renamed; the same call goes on.
+    /// A directory cannot be renamed. Repeating the call resumes the swap.
     async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError>;
 
-    /// Fails if a copy that waits for its next stage can no longer be used.
+    /// Checks that a staged copy that waits for the next phase is still usable.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why it is not.
     async fn check_staged_copy(&mut self) -> Result<(), StageError>;
 
-    /// Removes all that a cutover has left on this host, except kept data.
+    /// Removes everything that a cutover has left on this host, except the old data that was kept.
     ///
     /// # Errors
-    /// When a file cannot be removed.
+    /// A file cannot be removed.
     async fn clean_up(&mut self) -> Result<(), StageError>;
 
     /// Removes the slots and publications of a logical upgrade that was given up, from the running server.
@@ -143,9 +151,9 @@ pub trait Stager: Send + Sync {
     /// When the server does not answer.
     async fn unpublish(&mut self) -> Result<(), StageError>;
 
-    /// Removes the data that cutovers have kept.
+    /// Removes the old data directories that cutovers have kept.
     ///
     /// # Errors
-    /// When a file cannot be removed.
+    /// A file cannot be removed.
     async fn discard_kept(&self) -> Result<(), StageError>;
 }

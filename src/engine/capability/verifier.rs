@@ -1,4 +1,4 @@
-//! The comparison of a primary with its copies.
+//! The capability to verify that a primary's copies contain the same data as the primary.
 
 use async_trait::async_trait;
 use regent_core::verify::{VerifyEffort, VerifyFindings};
@@ -7,10 +7,10 @@ use super::ProgressCallback;
 use crate::error::SqlError;
 use crate::orders::SourceServer;
 
-/// The copies of a primary.
+/// The copies with which a primary is compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VerifyTargets {
-    /// The standbys of its service.
+    /// The standbys of the primary's service.
     Standbys {
         /// The primary's own name.
         primary: String,
@@ -19,9 +19,9 @@ pub enum VerifyTargets {
         /// The parameters that may differ between the instances.
         own_parameters: Vec<String>,
     },
-    /// The other site of its pair.
+    /// The other half (site) of the primary's active-active pair.
     Site {
-        /// The names of its own site and of the other one.
+        /// The names of the primary's site and of the other site.
         names: [String; 2],
         /// The other site's primary.
         other: SourceServer,
@@ -33,19 +33,21 @@ pub enum VerifyTargets {
 /// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ComparisonOutcome {
-    /// The part that may go into the log.
+    /// The findings, which may be stored in the Raft log.
     pub findings: VerifyFindings,
-    /// For each listed difference, the first keys of its rows. They are data of the application.
+    /// For each listed difference, the keys of the first affected rows. They are application data,
+    /// so they stay out of the Raft log.
     pub keys: Vec<Vec<String>>,
 }
 
 /// Compares a primary with its copies, while clients write.
 #[async_trait]
 pub trait Verifier: Send + Sync {
-    /// Runs one comparison. A part that cannot be read is an omission, and no error.
+    /// Runs one comparison. A part that cannot be read is reported as an omission instead of an
+    /// error.
     ///
     /// # Errors
-    /// When the primary itself does not answer.
+    /// The primary itself does not respond.
     async fn verify(
         &self,
         against: &VerifyTargets,

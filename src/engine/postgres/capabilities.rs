@@ -1,4 +1,5 @@
-//! The capabilities of [`Postgres`]. Each method calls the one of the same name on the type itself.
+//! Implements the capability traits for [`Postgres`]. For a method without a body, the `boxed`
+//! macro generates a call to the inherent method of the same name.
 
 use std::io;
 use std::path::PathBuf;

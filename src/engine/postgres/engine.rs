@@ -1,5 +1,5 @@
-//! [`Postgres`] as an [`Engine`], and the methods behind its capabilities. Each method leads
-//! to the file that does the work.
+//! Implements [`Engine`] for [`Postgres`], and the inherent methods behind its capability traits.
+//! Each method delegates to the module that does the work.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -92,7 +92,8 @@ impl Engine for Postgres {
     }
 
     async fn accepts_clients(&self, within: Duration) -> Result<bool, SqlError> {
-        // A server without a free connection is full of clients: the closed list ends all of them.
+        // A server with no free connection counts as accepting clients, because locking clients out
+        // would have ended their sessions.
         Ok(link::accepts_clients(&self.options, deadline_after(within)).await? != Some(false))
     }
 
@@ -115,7 +116,8 @@ impl Engine for Postgres {
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError> {
-        // Writes in any case: a transaction that changed nothing would return without a wait.
+        // Always write a row, because a transaction that changed nothing would not wait for the
+        // synchronous standbys.
         let statement = format!(
             "INSERT INTO regent.epoch (incarnation, revision) VALUES ({}, {})
              ON CONFLICT (incarnation, revision) DO UPDATE SET at = now()",
@@ -386,7 +388,7 @@ impl Postgres {
         crate::postgres::wal::restore_command::allow_if_needed(self, line).await
     }
 
-    /// See [`crate::Slots::ensure_slots`].
+    /// See [`crate::ReplicationSlots::ensure_slots`].
     pub async fn ensure_slots(
         &self,
         instances: &[String],
@@ -395,7 +397,7 @@ impl Postgres {
         slots::ensure(self, instances, deadline_after(within)).await
     }
 
-    /// See [`crate::Slots::hand_over_slots`].
+    /// See [`crate::ReplicationSlots::hand_over_slots`].
     pub async fn hand_over_slots(
         &self,
         upstream: &SourceServer,
@@ -404,7 +406,7 @@ impl Postgres {
         slots::move_to_primary(self, upstream, deadline_after(within)).await
     }
 
-    /// See [`crate::Slots::copy_logical_slots`].
+    /// See [`crate::ReplicationSlots::copy_logical_slots`].
     pub async fn copy_logical_slots(
         &self,
         source: &SourceServer,
@@ -413,7 +415,7 @@ impl Postgres {
         logical_slots::sync_slots(self, source, within).await
     }
 
-    /// See [`crate::Slots::slot_defect`].
+    /// See [`crate::ReplicationSlots::slot_defect`].
     pub async fn slot_defect(
         &self,
         upstream: &SourceServer,

@@ -1,8 +1,8 @@
-//! The variables of the server and of the programs beside it.
+//! Builds the environment of the PostgreSQL server and its programs.
 //!
-//! Archive commands and backup programs need what a unit or a login gives them: `HOME`, credentials, paths of
-//! libraries. So they get the agent's own variables, without those that would act for the agent or redirect
-//! a connection.
+//! Archive commands and backup programs need what a systemd unit or a login provides, such as
+//! `HOME`, credentials and library paths. They therefore inherit the agent's variables, except
+//! those that would let them act as the agent or would redirect a connection.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,8 +13,8 @@ use nix::unistd::{Uid, User};
 
 use super::pgdata::durable::FileOwner;
 
-/// Beginnings of names that are not inherited. Some are the agent's line to systemd. The language is fixed,
-/// because the agent reads what the programs say.
+/// Prefixes of the variables that are not inherited. They include the agent's connection to
+/// systemd, and the locale, which is fixed because the agent parses the programs' output.
 const NOT_INHERITED_PREFIXES: [&str; 10] = [
     "REGENT_",
     "NOTIFY_SOCKET",
@@ -27,10 +27,11 @@ const NOT_INHERITED_PREFIXES: [&str; 10] = [
     "PWD",
     "OLDPWD",
 ];
-/// The fencer's limit for a start command leaves room for so many inherited bytes.
+/// Maximum total size of the inherited variables, so that the start command stays within the
+/// fencer's size limit.
 const MAX_INHERITED_BYTES: usize = 16 << 10;
 
-/// Variables by name. They may be secrets, so their debug text has no values.
+/// A set of environment variables. Its `Debug` output omits the values, which may be secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Environment(Arc<BTreeMap<OsString, OsString>>);
 
@@ -54,7 +55,8 @@ fn is_inherited(name: &str) -> bool {
 }
 
 impl Environment {
-    /// The variables of a program that runs as `owner`. These, the named ones, override the inherited ones.
+    /// Returns the complete environment for a program that runs as `owner`. The variables in `self`
+    /// override the inherited ones.
     pub(super) fn with_inherited(&self, owner: FileOwner) -> Self {
         self.merge_over(std::env::vars_os(), owner)
     }
@@ -84,7 +86,8 @@ impl Environment {
             for (key, value) in
                 [("HOME", user.dir.into()), ("USER", name.clone()), ("LOGNAME", name)]
             {
-                // Root's own values are not those of PostgreSQL's user.
+                // When the agent runs as root, replace root's values with those of the PostgreSQL
+                // user.
                 if owner.is_some() || !all.contains_key(&OsString::from(key)) {
                     all.insert(key.into(), value);
                 }
@@ -95,12 +98,12 @@ impl Environment {
         Self(Arc::new(all))
     }
 
-    /// Each variable.
     pub(super) fn all(&self) -> impl Iterator<Item = (&OsString, &OsString)> {
         self.0.iter()
     }
 
-    /// Those for PostgreSQL's own tools, which the agent gives their targets.
+    /// Returns the variables for PostgreSQL's own tools. It omits `PG*`, because the agent
+    /// specifies their targets explicitly.
     pub(super) fn for_tools(&self) -> impl Iterator<Item = (&OsString, &OsString)> {
         self.all().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"PG"))
     }

@@ -1,4 +1,5 @@
-//! One PostgreSQL instance: its options, its programs, and the sessions that stay open.
+//! Defines `Postgres`, which holds an instance's options, programs, persistent sessions and cached
+//! state.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,17 +26,19 @@ use super::task;
 use crate::checks::ConfigReview;
 use crate::error::{CommitError, DiskError, SqlError};
 
-/// One PostgreSQL instance.
+/// The agent's handle on one PostgreSQL instance.
 pub struct Postgres {
     pub(crate) options: Arc<PostgresOptions>,
     pub(crate) programs: Programs,
-    /// Those of the version that the first copy has, if they are others.
+    /// The programs for the major version of the first clone's source, if that differs from the
+    /// version of `programs`.
     pub(crate) source_programs: OnceLock<Programs>,
-    /// Each operation that changes the directory holds this until it has ended, even if no caller
-    /// waits for it any more.
+    /// Held by every operation that changes the data directory until it has finished, even if its
+    /// caller was cancelled.
     pub(crate) data_dir_lock: Arc<Mutex<()>>,
     pub(crate) monitor: PersistentSession,
-    /// The agent's own role may not make slots; the one that streams may.
+    /// Session for managing slots. It uses the replication role, because the agent's role may not
+    /// create slots.
     pub(crate) slots: PersistentSession,
     pub(crate) temporary_slots: TemporarySlots,
     pub(crate) checkpoints: PersistentSession,
@@ -43,30 +46,32 @@ pub struct Postgres {
     pub(crate) epoch: CommitSession,
     pub(crate) probe: CommitSession,
     pub(crate) early_logins: super::replication::early_logins::EarlyLogins,
-    /// How its processes are looked into.
+    /// Cached state for inspecting the server's processes.
     pub(crate) process_inspector: Mutex<Option<CommitLevelProbe>>,
     pub(crate) last_review: Mutex<LastReview>,
     pub(crate) refusals: LoginRefusals,
-    /// The room on the disk of the data, and when it was looked at.
+    /// Free bytes on the data disk, and when they were measured.
     pub(crate) cached_free_bytes: parking_lot::Mutex<Option<(u64, Instant)>>,
-    /// Inode and time of change of the server's program, and its version.
+    /// The inode and change time of the server binary, with its version.
     pub(crate) installed: parking_lot::Mutex<Option<((u64, i64), String)>>,
-    /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
+    /// Set when a standby was asked to reload `synchronous_standby_names` for its promotion, until
+    /// that reload is verified.
     pub(crate) unverified_names_reload: Mutex<Option<ReloadedFiles>>,
-    /// What the last rewind has counted, and when.
+    /// The discarded transactions that the last rewind counted, and when it counted them.
     pub(crate) discarded: parking_lot::Mutex<Option<(DiscardedCommits, Instant)>>,
     /// See [`crate::Rebuilds::ended_at_fork`].
     pub(crate) ended_at_fork: parking_lot::Mutex<Option<TimelineForkPoint>>,
     pub(crate) clone_failures: parking_lot::Mutex<CloneFailures>,
-    /// The newest commit in the archived segments before gaps, by system and file name.
+    /// Caches the time of the newest commit in each archived segment that precedes a gap, by system
+    /// identifier and file name.
     pub(super) last_commits: Mutex<BTreeMap<(u64, String), Option<WallMs>>>,
 }
 
 impl Postgres {
-    /// Finds the programs that fit the data.
+    /// Creates the instance, and finds the PostgreSQL programs that match its data directory.
     ///
     /// # Errors
-    /// Names what is missing and where it was looked for.
+    /// Identifies what is missing, and where it was searched for.
     pub fn new(options: PostgresOptions) -> Result<Self, DiskError> {
         let options = PostgresOptions { data_dir: resolve_symlink(&options.data_dir), ..options };
         declared_file::load(&options)?;
@@ -105,7 +110,8 @@ impl Postgres {
         self.source_programs.get().unwrap_or(&self.programs)
     }
 
-    /// A host with several versions and no data yet has chosen one. The source of its first copy decides.
+    /// Switches to the programs of the clone source's major version. A host with several versions
+    /// and no data may initially have chosen a different one.
     pub(crate) fn use_version(&self, source_version: u32) -> Result<(), DiskError> {
         if self.programs().version != source_version {
             let found = self.options.programs(source_version)?;
@@ -120,14 +126,14 @@ impl Postgres {
         Ok(())
     }
 
-    /// The right to change what is on disk. An operation whose caller gave it up may still run, in
-    /// a thread or a program that does not stop at once. It keeps this right until it has ended.
-    /// The next operation waits for that, so that its own work is what is on disk afterwards.
+    /// Acquires the lock for changing the data directory. A cancelled operation may still be
+    /// running in a thread or a program, and holds the lock until it ends. Otherwise it could
+    /// overwrite the work of the next operation.
     pub(crate) async fn lock_data_dir(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.data_dir_lock).lock_owned().await
     }
 
-    /// File work that changes something.
+    /// Runs blocking work that modifies files, while holding the data directory lock.
     pub(crate) async fn modify_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&PostgresOptions, &Programs) -> Result<T, DiskError> + Send + 'static,
@@ -140,7 +146,7 @@ impl Postgres {
         .await
     }
 
-    /// File work, away from the threads that answer: a disk that hangs must not stop the agent.
+    /// Runs file I/O on a blocking thread, so that a hung disk cannot stall the agent.
     pub(crate) async fn run_file_io<T: Send + 'static>(
         &self,
         work: impl FnOnce(&PostgresOptions, &Programs) -> Result<T, DiskError> + Send + 'static,
@@ -159,20 +165,22 @@ impl Postgres {
         text.lines().nth(STATUS_LINE).is_some_and(|status| status.trim() == "stopping")
     }
 
-    /// The session that stays open, opened again if it ended.
+    /// Returns the persistent monitoring session, and reconnects it if necessary.
     pub(crate) async fn monitor(&self, by: Instant) -> Result<Arc<SqlSession>, SqlError> {
         self.monitor.link(&self.options, by).await
     }
 }
 
-/// The directory that a link leads to: a copy replaces that one, on its own disk, and not the link.
+/// Resolves `dir` if it is a symlink, so that a clone replaces the target directory on its own disk
+/// instead of the link.
 pub(crate) fn resolve_symlink(dir: &Path) -> PathBuf {
     let Ok(target) = std::fs::read_link(dir) else { return dir.to_owned() };
     let target = durable::parent(dir).join(target);
     target.canonicalize().unwrap_or(target)
 }
 
-/// Opens what is not open. All are tried: one may be refused by a limit that the others do not meet.
+/// Opens every persistent session that is closed. It continues after a failure, because a
+/// connection limit may affect only some of them.
 pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError> {
     let mut outcome = pg.monitor(by).await.map(drop);
     for kept in [&pg.slots, &pg.checkpoints] {
@@ -201,25 +209,27 @@ pub(crate) fn close_all(pg: &Postgres) {
     [&pg.epoch, &pg.canary, &pg.probe].into_iter().for_each(CommitSession::close);
 }
 
-/// The failures of clones since the last complete one.
+/// The failed clone attempts since the last successful clone.
 #[derive(Debug, Default)]
 pub(crate) struct CloneFailures {
     pub(crate) stall_count: u32,
-    /// Attempts from the archive in a row that did not get beyond `furthest` bytes.
+    /// Number of consecutive attempts from the archive that did not get beyond `furthest` bytes.
     pub(crate) no_progress_count: u32,
     pub(crate) furthest: u64,
 }
 
-/// What the files looked like at the last review, and what it found.
+/// The cached result of the last configuration review, with the state of the files at that time.
 #[derive(Debug, Default)]
 pub(crate) struct LastReview {
     pub(crate) files: Vec<Option<(i64, i64, u64)>>,
     pub(crate) found: Option<(Instant, ConfigReview)>,
-    /// The server answered then: some things only it can tell.
+    /// True if the server responded during the review. Some problems can be found only on a running
+    /// server.
     pub(crate) server_responded: bool,
 }
 
-/// Temporary slots, each with the session that has it: it ends with that.
+/// Temporary replication slots, each with the session that owns it. A slot disappears when its
+/// session ends.
 #[derive(Default)]
 pub(crate) struct TemporarySlots(pub(crate) Mutex<BTreeMap<String, TemporarySlot>>);
 

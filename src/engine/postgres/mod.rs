@@ -1,24 +1,24 @@
-//! PostgreSQL 13 to 18 behind the trait `Engine`. All SQL of Regent is in this folder.
+//! Implements `Engine` for PostgreSQL 13 to 18. All of Regent's SQL is in this folder.
 //!
-//! | file or folder | what it has |
+//! | module | contents |
 //! |---|---|
-//! | `engine` | the trait's methods, each with the file that does its work |
-//! | `instance`, `options`, `names` | one instance, where it lives, and the names that Regent gives in it |
-//! | `programs`, `environment`, `task` | the server's programs, their variables, and work in other threads |
-//! | `connection` | sessions, logins and the facts of a running server |
-//! | `config` | settings: Regent's, the service's and the site's, and reloads |
+//! | `engine` | the trait's methods, which delegate to the other modules |
+//! | `instance`, `options`, `names` | an instance, its paths and options, and the names of Regent's objects in it |
+//! | `programs`, `environment`, `task` | running PostgreSQL's programs, their environment, and blocking work |
+//! | `connection` | sessions, logins and the state of a running server |
+//! | `config` | settings from Regent, the service and your installation, and reloads |
 //! | `auth` | `pg_hba.conf`, passwords and TLS |
 //! | `catalog` | the declared roles, databases and extensions |
-//! | `clients` | letting clients in and keeping them out; the health that they meet |
+//! | `clients` | admitting and rejecting clients, and the health problems that affect them |
 //! | `replication` | standbys, promotion, `synchronous_standby_names` and slots |
 //! | `wal` | records, timelines, checkpoints and the `restore_command` |
-//! | `pgdata`, `basebackup` | a directory without a server: `initdb`, start, `pg_rewind`, adoption; clones |
-//! | `archive`, `staging` | the site's backup program; the copy of a restore or an upgrade |
-//! | `compare` | the comparison of a server with its copies |
-//! | `site`, `partitions` | one site of a pair, and the check of its schema |
+//! | `pgdata`, `basebackup` | work on a stopped data directory: `initdb`, start, `pg_rewind`, adoption and clones |
+//! | `archive`, `staging` | the backup program, and the staged copy of a restore or an upgrade |
+//! | `compare` | comparing a server with its copies |
+//! | `site`, `partitions` | one half of an active-active pair, and the check of its schema |
 //!
-//! Three roles, none a superuser: one observes, promotes and writes Regent's own two tables, one
-//! streams, one reads files for a rewind and rows for a comparison.
+//! Regent uses three database roles, none of them a superuser. One monitors, promotes and writes
+//! Regent's two tables. One streams WAL. One reads files for a rewind and rows for a comparison.
 
 mod archive;
 mod auth;

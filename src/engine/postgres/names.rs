@@ -1,4 +1,5 @@
-//! The names of Regent's roles, slots and files in PostgreSQL. They are stored, so none may change.
+//! The names of Regent's roles, slots and files in PostgreSQL. Existing clusters store these names,
+//! so they must never change.
 
 use crate::engine::PostmasterChild;
 use crate::facts::WalSenderProcess;
@@ -12,19 +13,20 @@ pub const REPLICATION_ROLE: &str = "regent_replication";
 /// The role that reads files for `pg_rewind`, and rows for a comparison.
 pub(crate) const REWIND_ROLE: &str = "regent_rewind";
 
-/// The `application_name` of a verification. Its sessions end with those of clients.
+/// The `application_name` of a verification's sessions, which are terminated together with client
+/// sessions.
 pub(crate) const VERIFY_APPLICATION_NAME: &str = "regent verify";
 
-/// Regent's own settings, in the data directory.
+/// The file in the data directory that holds Regent's own settings.
 pub(crate) const REGENT_CONF_FILE: &str = "regent.conf";
 
 /// The last line of `postgresql.conf`.
 pub(crate) const INCLUDE_LINE: &str = "include_if_exists = 'regent.conf'";
 
-/// The setting that holds the sync set.
+/// The setting that lists the synchronous standbys.
 pub(crate) const SYNC_NAMES_SETTING: &str = "synchronous_standby_names";
 
-/// The end of an `archive_command` that Regent has written.
+/// The suffix that marks an `archive_command` as written by Regent.
 pub(crate) const ARCHIVE_COMMAND_MARKER: &str = " # regent";
 
 /// The server's `hba_file`, in the data directory.
@@ -33,14 +35,15 @@ pub(crate) const ACTIVE_HBA_FILE: &str = "regent.hba";
 /// A name that no role has.
 pub(crate) const NONEXISTENT_ROLE: &str = "regent_somebody_else";
 
-/// What the names of Regent's slots begin with.
 pub(crate) const SLOT_PREFIX: &str = "regent_";
 
-/// Longest name of a slot, less the prefix and a hash.
+/// Maximum number of characters of an instance's name that fit into a slot name, besides the prefix
+/// and a hash.
 pub(crate) const MAX_SLOT_STEM_LEN: usize = 63 - SLOT_PREFIX.len() - 9;
 
-/// A slot's name for an instance. Slots allow less than names do, so one that had to be changed
-/// gets a hash: two instances never share a slot.
+/// Returns the name of an instance's replication slot. Slot names are more restricted than instance
+/// names, so a name that has to be altered gets a hash suffix, which keeps two instances from
+/// sharing a slot.
 pub fn slot_name(instance: &str) -> String {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     let kept: String =
@@ -56,7 +59,7 @@ pub fn slot_name(instance: &str) -> String {
 }
 
 impl WalSenderProcess {
-    /// Whether the receiver has logged in as an instance does.
+    /// True if the receiver logged in with Regent's replication role.
     pub fn uses_replication_role(&self) -> bool {
         self.user == REPLICATION_ROLE
     }
@@ -68,16 +71,17 @@ impl WalSenderProcess {
 }
 
 impl PostmasterChild {
-    /// Whether the process streams to a receiver that has logged in as an instance does.
+    /// True if this process is a WAL sender whose receiver logged in with Regent's replication
+    /// role.
     pub fn streams_to_instance(&self) -> bool {
         self.title.contains(&format!(": walsender {REPLICATION_ROLE} "))
     }
 
-    /// Whether the process streams to the other site of a pair.
+    /// True if this process streams to the other half (site) of an active-active pair.
     pub fn streams_to_site(&self) -> bool {
         self.title.contains(&format!("walsender {SITE_LINK_ROLE} "))
     }
 }
 
-/// The role with which a site reads from the other one.
+/// The role with which one half of an active-active pair reads from the other.
 pub const SITE_LINK_ROLE: &str = "regent_link";

@@ -1,4 +1,5 @@
-//! Where a PostgreSQL instance lives and how it is reached.
+//! The options of a PostgreSQL instance: its paths, network settings, WAL retention and backup
+//! program.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,12 +19,13 @@ use crate::orders::{DeclaredSettings, ExternalPrimarySource};
 pub struct PostgresOptions {
     /// The data directory. Its parent must be writable for a clone.
     pub data_dir: PathBuf,
-    /// Regent's own files about this directory; outside of it, because a rewind removes there
-    /// whatever the source does not have.
+    /// Directory for Regent's own files about the data directory. It is outside the data directory,
+    /// because a rewind deletes files that the source does not have.
     pub state_dir: PathBuf,
     /// Passwords of Regent's roles, in libpq's format, readable by the server's user alone.
     pub passfile: PathBuf,
-    /// Where the server's programs are; found on PATH or in Debian's places when not said.
+    /// Directory of the PostgreSQL programs. With `None`, `PATH` and the usual package locations
+    /// are searched.
     pub bin_dir: Option<PathBuf>,
     /// The newest major version that may run, if it is newer than the tested ones.
     pub allow_untested_version: Option<u32>,
@@ -32,7 +34,8 @@ pub struct PostgresOptions {
     /// Whether the process that starts the server changes to that user itself, as the fencer does.
     /// Otherwise the start command changes the user.
     pub starter_changes_user: bool,
-    /// Variables for the server and its programs, beside those that they inherit.
+    /// Environment variables for the server and its programs, in addition to those that they
+    /// inherit.
     pub environment: super::Environment,
     /// Addresses to listen on; 127.0.0.1 is added, because the agent connects there.
     pub listen: Vec<String>,
@@ -42,47 +45,51 @@ pub struct PostgresOptions {
     pub socket_dir: Option<PathBuf>,
     /// Addresses, as `pg_hba.conf` writes them, from which other instances stream and rewind.
     pub peers: Vec<String>,
-    /// Certificates for sessions between instances, which need no others then; clients may use TLS.
+    /// TLS certificates. If set, connections between instances require TLS, and clients may use it.
     pub tls: Option<PostgresTlsFiles>,
     /// Lines of `pg_hba.conf` for clients.
     pub client_hba: Vec<String>,
-    /// Which of `peers` and `client_hba` are in force.
+    /// The access rules in effect, which may differ from `peers` and `client_hba`.
     pub access: EffectiveAccessRules,
     /// What the service declares for this instance.
     pub declared: SharedDeclaredSettings,
     /// Further settings for the server. They do not override those that Regent needs.
     pub settings: BTreeMap<String, String>,
-    /// Restores WAL from an archive, as `restore_command`; not while detached.
+    /// A `restore_command` that fetches WAL from an archive. It is disabled while the standby is
+    /// detached.
     pub restore_command: Option<String>,
-    /// The cluster this must be; any when not said.
+    /// The system identifier that the data must have. `None` accepts any.
     pub system_identifier: Option<u64>,
-    /// `wal_level` is `logical`, for subscribers of the application's; else `replica`.
+    /// True to set `wal_level` to `logical` for the application's subscribers. Otherwise it is
+    /// `replica`.
     pub logical_wal: bool,
-    /// Most processes that send WAL, and most slots.
+    /// Maximum number of WAL senders, and of replication slots.
     pub max_senders: u32,
-    /// WAL kept for standbys without a slot, and before one connects; mebibytes.
+    /// WAL to keep for standbys that have no slot or have not connected yet, in MiB.
     pub wal_keep_mib: u64,
-    /// Most WAL that a slot may keep, so that a dead standby cannot fill the disk; mebibytes.
+    /// Maximum WAL that a slot may retain, in MiB, so that a dead standby cannot fill the disk.
     pub slot_keep_mib: u64,
-    /// Where the WAL of a new copy goes; none: into the data directory, or where this host had it.
+    /// WAL directory for a new copy. With `None`, it is inside the data directory, or wherever this
+    /// host had it before.
     pub wal_dir: Option<PathBuf>,
-    /// Where this host has a tablespace that the primary has elsewhere.
+    /// Maps the primary's tablespace directories to their locations on this host.
     pub tablespaces: BTreeMap<PathBuf, PathBuf>,
-    /// Most mebibytes a second that a copy transfers.
+    /// Rate limit of a clone, in MiB per second.
     pub copy_max_mib_s: Option<u32>,
     /// How the source compresses a base backup.
     pub copy_compression: Option<Compression>,
-    /// A copy that has got no byte for this long is given up.
+    /// A clone is aborted if it receives no data for this long.
     pub copy_stall_timeout: Duration,
-    /// Most bytes of a diverged instance's own WAL that are kept aside before a rewind.
+    /// Maximum amount of diverged WAL that is saved before a rewind.
     pub orphaned_max_bytes: u64,
-    /// Where the programs of other major versions are, beside `bin_dir` or the usual places.
+    /// Additional directories to search for the programs of other major versions.
     pub other_bin_dirs: Vec<PathBuf>,
-    /// The port of a staged copy; none: `port` + 100, or any free one.
+    /// Port of the server that runs a staged copy. With `None`, it is `port` + 100, or any free
+    /// port.
     pub staging_port: Option<u16>,
     /// The backup program; with it the server archives its WAL.
     pub archive: Option<Archive>,
-    /// What the agent changes while it runs.
+    /// Options that the agent changes at run time.
     pub shared: Arc<LiveOptions>,
 }
 
@@ -90,38 +97,40 @@ pub struct PostgresOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
-    /// The slowest one, which each build of PostgreSQL has.
+    /// The slowest method, but available in every build of PostgreSQL.
     Gzip,
-    /// The fastest one.
+    /// The fastest method.
     Lz4,
-    /// The best one for a slow line.
+    /// The best method for a slow network.
     Zstd,
 }
 
-/// What all copies of an instance's options see of each other.
+/// Options that change at run time, and are shared by all clones of an instance's options.
 #[derive(Debug, Default)]
 pub struct LiveOptions {
-    /// The access rules that let a superuser in, although the instance is closed.
+    /// Access rules that admit a superuser while the instance rejects other clients.
     pub(super) admitted:
         parking_lot::Mutex<BTreeMap<crate::postgres::options::SuperuserAccessPurpose, String>>,
-    /// A standby without an upstream keeps its declared delay.
+    /// True if the standby keeps its declared replay delay even when it has no upstream.
     pub(super) keeps_delay: AtomicBool,
-    /// The outside primary that the instance follows.
+    /// The external primary that the instance follows.
     pub(super) source: parking_lot::Mutex<Option<ExternalPrimarySource>>,
     /// Set while the data lacks Regent's roles.
     pub(super) borrowed: parking_lot::Mutex<Option<BorrowedLogin>>,
 }
 
-/// The login of the agent on a copy of an outside primary.
+/// The superuser login that the agent uses on a copy of an external primary, which lacks Regent's
+/// roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BorrowedLogin {
     pub superuser: String,
-    /// The comments on the schema `regent` by which this copy knows its takeover, the newest last.
+    /// The comments on the schema `regent` by which this copy recognizes its own takeover, newest
+    /// last.
     pub tags: Vec<String>,
 }
 
 impl PostgresOptions {
-    /// The usual ones for a data directory and a port, on loopback only.
+    /// Creates default options for a data directory and a port, listening only on loopback.
     pub fn new(data_dir: impl Into<PathBuf>, port: u16) -> Self {
         let data_dir = data_dir.into();
         let beside = |ending: &str| {
@@ -170,7 +179,7 @@ impl PostgresOptions {
         self.shared.borrowed.lock().clone()
     }
 
-    /// The outside primary, if this is one of its hosts.
+    /// Returns the external primary if `host` and `port` identify one of its servers.
     pub(super) fn external_source_at(
         &self,
         host: &str,
@@ -197,7 +206,7 @@ impl PostgresOptions {
         )
     }
 
-    /// The programs for a directory without data.
+    /// Finds programs of any supported version, for a directory that has no data yet.
     pub(super) fn any_programs(&self) -> Result<Programs, DiskError> {
         self.find(self.bin_dir.as_deref(), None)
     }
@@ -219,7 +228,7 @@ impl PostgresOptions {
     }
 }
 
-/// Rules for other instances and for clients.
+/// Inputs to `pg_hba.conf`: the rules for other instances and for clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HbaRuleSet {
     /// Addresses from which other instances stream and rewind.
@@ -228,16 +237,16 @@ pub(crate) struct HbaRuleSet {
     pub clients: Vec<String>,
 }
 
-/// What became of the configured rules.
+/// The result of validating the configured access rules.
 #[derive(Debug)]
 pub(crate) struct ValidatedAccessRules {
-    /// In force in their place.
+    /// The rules that are in effect instead of the configured ones, if any.
     pub(crate) replacement: Option<HbaRuleSet>,
-    /// Clients that the configured rules let in may be kept out.
+    /// True if clients that the configured rules admit may be rejected.
     pub(crate) may_reject_clients: bool,
 }
 
-/// Which rules are in force; shared by all copies of an instance's options.
+/// The validated access rules in effect, shared by all clones of an instance's options.
 #[derive(Clone, Debug, Default)]
 pub struct EffectiveAccessRules(pub(crate) Arc<RwLock<Option<Arc<ValidatedAccessRules>>>>);
 
@@ -246,18 +255,18 @@ impl EffectiveAccessRules {
         self.0.read().clone()
     }
 
-    /// Other rules are configured from now on: they are judged anew.
+    /// Discards the validation result after the configured rules have changed, so that they are
+    /// validated again.
     pub(crate) fn invalidate(&self) {
         *self.0.write() = None;
     }
 }
 
-/// The declared settings in force; shared by all copies of an instance's options.
+/// The declared settings in effect, shared by all clones of an instance's options.
 #[derive(Clone, Debug, Default)]
 pub struct SharedDeclaredSettings(pub(crate) Arc<RwLock<DeclaredSettings>>);
 
 impl SharedDeclaredSettings {
-    /// The settings as they are now.
     pub(crate) fn current(&self) -> DeclaredSettings {
         self.0.read().clone()
     }
@@ -266,19 +275,19 @@ impl SharedDeclaredSettings {
 /// The backup program, and the archive that it works on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Archive {
-    /// The program's whole path, and its first arguments.
+    /// The program's absolute path, followed by its initial arguments.
     pub program: Vec<String>,
     /// The service whose archive it is.
     pub service: String,
 }
 
-/// Why a superuser is let in on this host, whichever list is in use.
+/// The reason why a superuser may log in locally, regardless of which access rules are active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SuperuserAccessPurpose {
     Upgrade,
     Repair,
     /// One login of the agent itself.
     Agent,
-    /// The agent's logins to a copy of an outside primary.
+    /// The agent's logins to a copy of an external primary.
     Copy,
 }

@@ -1,7 +1,7 @@
-//! The server's programs: where they are, and running one of them to its end.
+//! Finds PostgreSQL's programs and runs them to completion.
 //!
-//! The server itself is never started here: the fencer does that. Arguments hold no secret. A
-//! program that needs a password gets the path of the passfile.
+//! The server itself is started by the fencer, never here. Arguments contain no secrets: a program
+//! that needs a password gets the path of the password file.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -21,34 +21,36 @@ use crate::error::DiskError;
 
 const REQUIRED_PROGRAMS: [&str; 6] =
     ["postgres", "initdb", "pg_controldata", "pg_waldump", "pg_rewind", "pg_basebackup"];
-/// Where packages put them, newest version first; `{}` is the major version.
+/// Directories in which packages install PostgreSQL's programs. `{}` stands for the major version.
 const PACKAGE_BIN_DIRS: [&str; 3] =
     ["/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/postgresql/{}/bin"];
 pub(super) const OLDEST_TESTED_VERSION: u32 = *TESTED_POSTGRES.start();
 pub(super) const NEWEST_TESTED_VERSION: u32 = *TESTED_POSTGRES.end();
-/// The places of so many later versions are searched too, so that an error can name what is installed.
+/// Number of untested later versions to search for too, so that an error can report what is
+/// installed.
 const LATER_VERSIONS_SEARCHED: u32 = 10;
-/// Asking a program for its version, or for the control file, takes milliseconds.
+/// Timeout for commands that normally take milliseconds, such as reading the version or the control
+/// file.
 pub(super) const QUICK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of what a failed program said goes into the error.
+/// Number of final output lines of a failed program to include in the error.
 const LAST_LINES: usize = 6;
-/// Most output kept of a program that is read as a whole.
+/// Maximum number of bytes captured from a program's output.
 pub(super) const MAX_OUTPUT: u64 = 1 << 20;
 
 /// The programs of one version, and the user that runs them.
 #[derive(Clone, Debug)]
 pub struct Programs {
-    /// Their directory.
+    /// The directory that contains the programs.
     pub bin: PathBuf,
     /// Major version.
     pub version: u32,
     /// User and group to become first, when this process is root.
     pub owner: Option<(u32, u32)>,
-    /// Their variables.
+    /// The environment in which the programs run.
     pub environment: Environment,
 }
 
-/// What a program said and how it ended.
+/// The exit status and output of a finished program.
 pub(super) struct FinishedProgram {
     pub ok: bool,
     pub status: String,
@@ -59,7 +61,8 @@ pub(super) struct FinishedProgram {
 impl FinishedProgram {
     pub(super) fn failure(&self, program: &str) -> DiskError {
         let output = if self.stderr.trim().is_empty() { &self.stdout } else { &self.stderr };
-        // A server in single mode repeats the statement that failed; it may hold a verifier.
+        // A server in single-user mode echoes the failed statement, which may contain a password
+        // verifier, so drop those lines.
         let lines: Vec<_> = output
             .lines()
             .map(str::trim)
@@ -87,11 +90,12 @@ fn version_of(bin: &Path) -> Result<u32, DiskError> {
 }
 
 impl Programs {
-    /// Finds the programs of a tested version: in `bin_dir` when given, else of the version `wanted` when
-    /// the data has one, else the first on PATH, else the newest in the places that packages use.
+    /// Finds the programs of a tested version, which must match the data's major version if one is
+    /// given. It searches only `bin_dir` if that is set. Otherwise it searches `PATH`, and then the
+    /// package locations from newest to oldest.
     ///
     /// # Errors
-    /// Names what is missing and where it was looked for.
+    /// Identifies what is missing, and where it was searched for.
     pub fn find(
         bin_dir: Option<&Path>,
         requested: Option<u32>,
@@ -124,7 +128,8 @@ impl Programs {
                             .map(move |p| PathBuf::from(p.replace("{}", &v.to_string())))
                     });
                 let path = std::env::var_os("PATH").unwrap_or_default();
-                // A link on PATH leads to one directory that has all of them.
+                // Resolve symlinks on `PATH`, to find the real directory that contains all the
+                // programs.
                 std::env::split_paths(&path)
                     .filter_map(|dir| dir.join("postgres").canonicalize().ok())
                     .filter_map(|program| program.parent().map(Path::to_owned))
@@ -196,7 +201,7 @@ impl Programs {
         self.bin.join(program)
     }
 
-    /// A program with its first arguments, wrapped so that it runs as the owner of the data.
+    /// Returns the executable and initial arguments that run `program` as the owner of the data.
     pub(super) fn command_line(&self, program: &str) -> (PathBuf, Vec<OsString>) {
         let full = self.bin.join(program);
         match self.owner {
@@ -214,7 +219,7 @@ impl Programs {
     }
 
     fn command(&self, program: &str, args: &[&OsStr]) -> Command {
-        // The site's backup program is named by its whole path.
+        // Only the backup program is given by an absolute path.
         let is_tool = !program.starts_with('/');
         let (program, before) = self.command_line(program);
         let mut command = Command::new(program);
@@ -223,14 +228,15 @@ impl Programs {
             true => command.envs(self.environment.for_tools()),
             false => command.envs(self.environment.all()),
         };
-        // The agent reads times in their output.
+        // Use UTC, because the agent parses times in the programs' output.
         command.env("TZ", "UTC");
         command.current_dir("/").kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
-    /// Runs a program to its end; `line` hears each line of its output, which is not kept then.
+    /// Runs a program to completion, and passes each line of its output to `line` instead of
+    /// capturing it.
     pub(super) async fn run_lines(
         &self,
         program: &str,
@@ -282,7 +288,8 @@ impl Programs {
         let stderr = child.stderr.take().expect("it was asked to be a pipe");
         let work = async {
             let feed = async {
-                // A program that ends before it read everything says why on its error output.
+                // Ignore write errors, because a program that exits early reports the reason on
+                // stderr.
                 let _ = stdin.write_all(input.as_bytes()).await;
                 drop(stdin);
             };
@@ -295,16 +302,16 @@ impl Programs {
         Ok(FinishedProgram { ok: status.success(), status: status.to_string(), stdout, stderr })
     }
 
-    /// Writes each file of a cluster to its disk, also those of its WAL and its tablespaces.
+    /// Syncs every file of a cluster to disk, including its WAL and tablespaces.
     pub(super) async fn sync(&self, dir: &Path) -> Result<(), DiskError> {
         let args = ["--sync-only".as_ref(), "-D".as_ref(), dir.as_os_str()];
         let ended = self.run("initdb", &args, &[], "", Duration::from_secs(24 * 3600)).await?;
         if ended.ok { Ok(()) } else { Err(ended.failure("initdb --sync-only")) }
     }
 
-    /// Runs a program that changes the directory, with the right to do so. `turn` is released only
-    /// when no process of the program can write any more, even if this future is dropped or the
-    /// time is up.
+    /// Runs a program that changes the data directory, under the directory's lock `turn`. The lock
+    /// is released only when no process of the program can still write, even after a timeout or if
+    /// this future is dropped.
     pub(super) async fn run_exclusive(
         &self,
         turn: OwnedMutexGuard<()>,
@@ -314,13 +321,14 @@ impl Programs {
         within: Duration,
     ) -> Result<FinishedProgram, DiskError> {
         let mut command = self.command(program, args);
-        // A group of its own: what the program starts itself is ended with it.
+        // Use a separate process group, so that the program's children are killed with it.
         command.envs(env.iter().copied()).stdin(Stdio::null()).process_group(0);
         let child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
         self.wait_exclusive(turn, program, child, within).await
     }
 
-    /// The rest of [`Self::run_alone`], for a program that runs in a group of its own with both pipes.
+    /// Completes [`Self::run_exclusive`] for a program that was already spawned in its own process
+    /// group, with stdout and stderr piped.
     pub(super) async fn wait_exclusive(
         &self,
         turn: OwnedMutexGuard<()>,
@@ -331,7 +339,8 @@ impl Programs {
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
         let stdout = child.stdout.take().expect("it was asked to be a pipe");
         let stderr = child.stderr.take().expect("it was asked to be a pipe");
-        // When this future ends, in whatever way, `wanted` is dropped, and the program is given up.
+        // However this future ends, the sender is dropped, which makes the task kill a program that
+        // is still running.
         let (requested, given_up) = oneshot::channel::<()>();
         let work = tokio::spawn(async move {
             let _turn = turn;
@@ -343,7 +352,8 @@ impl Programs {
                     if let Some(group) = group {
                         let _ = killpg(group, Signal::SIGKILL);
                     }
-                    // The group's number is free only after this wait: the kill hit no other group.
+                    // The group id cannot be reused before this wait, so the kill cannot have hit
+                    // another group.
                     return child.wait().await.map(|status| (status, String::new(), String::new()));
                 }
             };
@@ -374,7 +384,7 @@ async fn read_output(from: impl AsyncRead + Unpin) -> String {
     let mut bytes = Vec::new();
     let mut from = from.take(MAX_OUTPUT);
     let _ = from.read_to_end(&mut bytes).await;
-    // What exceeds the limit is read and dropped, so that the program is not stuck on its pipe.
+    // Read and discard output beyond the limit, so that the program does not block on its pipe.
     let _ = tokio::io::copy(&mut from.into_inner(), &mut tokio::io::sink()).await;
     String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -1,15 +1,16 @@
-//! The result of a task that ran beside its caller.
+//! Runs blocking work on other threads, and propagates its result or panic to the caller.
 
 use tokio::task::JoinError;
 
-/// File work away from the threads that answer: a disk that hangs must not stop the agent.
+/// Runs file I/O on a blocking thread, so that a hung disk cannot stall the agent.
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     unwrap_joined(regent_tasks::spawn_blocking(work).await).await
 }
 
-/// A panic goes on in the caller. Only a runtime that ends cancels such a task, and it drops the caller next.
+/// Returns a task's result, or resumes its panic. If the task was cancelled, this never returns:
+/// only a runtime shutdown cancels such a task, and it drops the caller next.
 pub(super) async fn unwrap_joined<T>(ended: Result<T, JoinError>) -> T {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(result) => result,

@@ -1,18 +1,19 @@
-//! Reads the times that PostgreSQL's programs print. The agent runs them in the C locale and in UTC.
+//! Parses the timestamps that PostgreSQL's programs print. The agent runs those programs in the C
+//! locale and in UTC.
 
 use regent_core::time::WallMs;
 
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// A time such as `2027-03-06T09:41:00.000017Z`, rounded down to a millisecond.
+/// Parses a time such as `2027-03-06T09:41:00.000017Z`, rounding down to a millisecond.
 pub(super) fn from_rfc_3339(text: &str) -> Option<WallMs> {
     let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
     let [year, month, day] = date.split('-').collect::<Vec<_>>()[..] else { return None };
     instant(year.parse().ok()?, month.parse().ok()?, day.parse().ok()?, time)
 }
 
-/// A time of `pg_controldata`, such as `Sat Mar  6 09:41:00 2027`.
+/// Parses a time from `pg_controldata`, such as `Sat Mar  6 09:41:00 2027`.
 pub(super) fn from_control_file(text: &str) -> Option<WallMs> {
     let [_, month, day, time, year] = text.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
@@ -27,7 +28,7 @@ fn instant(year: u16, month: u8, day: u8, time: &str) -> Option<WallMs> {
     let number = |part: &str| part.parse::<u8>().ok().map(u64::from);
     let parts = clock.split(':').map(number).collect::<Option<Vec<_>>>()?;
     let [hour, minute, second] = parts[..] else { return None };
-    // A year that begins in March has its leap day at the end.
+    // Count years from March, so that the leap day falls at the end of the year.
     let year = u64::from(year).checked_sub(u64::from(month <= 2))?;
     let day_of_year = (153 * ((u64::from(month) + 9) % 12) + 2) / 5 + u64::from(day);
     let days =

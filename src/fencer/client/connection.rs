@@ -1,5 +1,6 @@
-//! One connection to a fencer: sends requests, reads answers and events, never waits longer than it
-//! was told.
+//! One Unix socket connection from the agent to a fencer. It sends requests and reads replies and
+//! events. The socket is non-blocking and every wait has a deadline, so a frozen fencer cannot
+//! block the agent indefinitely.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -17,7 +18,8 @@ use crate::wire::{
     self, FencerEvent, FencerMessage, FencerRefusal, FencerReply, FencerRequest, MAX_LINE_BYTES,
 };
 
-/// Events kept while an answer is awaited.
+/// Maximum number of events to buffer while waiting for a reply. When the buffer is full, the
+/// oldest event is dropped.
 const MAX_BUFFERED_EVENTS: usize = 64;
 
 #[derive(Debug)]
@@ -25,11 +27,13 @@ pub(super) struct FencerConnection {
     stream: UnixStream,
     read_buffer: Vec<u8>,
     events: VecDeque<FencerEvent>,
-    /// The answer to hello was not read yet.
+    /// True if `FencerRequest::Hello` has been sent but its reply has not been read yet.
     is_hello_pending: bool,
-    /// Decides whether a late answer is still awaited.
+    /// An optional callback that decides whether to keep waiting for a reply after the timeout.
     pub(super) timeout_extension: Option<TimeoutExtension>,
-    /// The only fencer that may get requests. A container that restarts listens at the same path (E2).
+    /// If set, requests are sent only to the fencer with this identifier. A restarted container
+    /// listens on the same socket path, and the agent takeover rule (E2) forbids treating its new
+    /// fencer as the old one.
     pub(super) expected_fencer: Option<Nonce>,
 }
 
@@ -42,8 +46,8 @@ impl FencerConnection {
             .map_err(|e| absent(e.into()))?;
         match connect(&socket, &address) {
             Ok(()) => {}
-            // Its queue is full of connections that it does not accept. A connect of the standard
-            // library would wait here for ever.
+            // The listen queue is full because the fencer is not accepting connections. The
+            // standard library's blocking `connect` would wait here forever.
             Err(rustix::io::Errno::AGAIN) => return Err(FencerClientError::Silent(Duration::ZERO)),
             Err(error) => return Err(absent(error.into())),
         }
@@ -67,7 +71,8 @@ impl FencerConnection {
         self.is_hello_pending = true;
     }
 
-    /// Checks that the fencer has not closed the connection. A frozen fencer passes this check.
+    /// Checks that the fencer has not closed the connection. A frozen fencer still passes this
+    /// check.
     pub(super) fn check_alive(&self) -> Result<(), FencerClientError> {
         let mut fds = [PollFd::new(&self.stream, PollFlags::OUT)];
         let lost = |e: io::Error| FencerClientError::Lost(e);
@@ -98,7 +103,8 @@ impl FencerConnection {
                         return Err(FencerClientError::Silent(within));
                     }
                 }
-                // What the fencer said before it closed is worth more than the broken pipe.
+                // If the fencer sent a refusal before it closed the connection, report that
+                // refusal, which is more useful than "broken pipe".
                 Err(e) => {
                     return Err(self
                         .read_final_refusal(until)
@@ -116,7 +122,8 @@ impl FencerConnection {
         }
     }
 
-    /// One request and its answer; a refusal comes as `Refused`.
+    /// Sends one request and waits for its reply until `until`. A refusal of the request is
+    /// returned as `Reply::Refused`. `within` is only the duration to report in a timeout error.
     pub(super) fn round_trip(
         &mut self,
         request: &FencerRequest,
@@ -128,7 +135,8 @@ impl FencerConnection {
         self.read_reply(until, within)
     }
 
-    /// Reads the answer to hello.
+    /// Reads the reply to `FencerRequest::Hello` if it is still outstanding. Fails if the fencer
+    /// refused the agent, or is not the fencer that the client expects.
     pub(super) fn finish_handshake(
         &mut self,
         until: Instant,
@@ -144,7 +152,8 @@ impl FencerConnection {
                 )));
             }
             if let FencerReply::Refused(refusal) = reply {
-                // The fencer closes after this; the caller must not use the line again.
+                // The fencer closes the connection after refusing `FencerRequest::Hello`, so no
+                // further request on it can succeed.
                 return Err(match refusal {
                     FencerRefusal::Superseded { .. } => refusal.into(),
                     other => FencerClientError::Strange(other.to_string()),
@@ -200,7 +209,8 @@ impl FencerConnection {
         }
     }
 
-    /// The next message; `None` if it is not there by `until`.
+    /// Reads the next message from the fencer. Returns `None` if no complete message arrives by
+    /// `until`.
     fn read_message(&mut self, until: Instant) -> Result<Option<FencerMessage>, FencerClientError> {
         let mut chunk = [0; 16 * 1024];
         loop {

@@ -1,4 +1,6 @@
-//! The client of a fencer that is process 1 of another container (ADR 0039).
+//! The client methods for a fencer that runs as PID 1 of another container in the agent's pod (ADR
+//! 0039). The agent cannot signal processes in that container directly, so it goes through the
+//! fencer's supervisor process.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,11 +12,13 @@ use crate::disk;
 use crate::wire::AgentId;
 
 impl FencerClient {
-    /// Finds the fencer of `state_dir` in another container of this pod. The client stays with that run of
-    /// the container: after a restart each call fails.
+    /// Connects to the fencer that uses `state_dir` in another container of this pod. The client is
+    /// bound to the current run of that container, so every call fails after the container
+    /// restarts.
     ///
     /// # Errors
-    /// [`ClientError::Absent`] if this pod has no such fencer, or its keeper does not answer.
+    /// `FencerClientError::Absent` if this pod has no such fencer, or if the fencer's supervisor
+    /// process does not respond.
     pub fn attach_container(state_dir: &Path, agent: AgentId) -> Result<Self, FencerClientError> {
         let path = state_dir.join(disk::SOCKET_FILE);
         let absent = |source| FencerClientError::Absent { path: path.clone(), source };
@@ -29,20 +33,23 @@ impl FencerClient {
         Ok(fencer)
     }
 
-    /// The fencer's container; `None` if an agent launched the fencer.
+    /// Returns a handle to the fencer's container, or `None` if the fencer was launched by an agent
+    /// and has no container of its own.
     pub fn container(&self) -> Option<&FencerContainer> {
         self.container.as_ref()
     }
 
-    /// Ends the fencer and all that it started, and waits for that. On a host this is
-    /// [`Self::kill_namespace`]. In a container the next fencer writes the receipt.
+    /// Kills the fencer and every process that it started, and waits up to `within` for them to
+    /// exit. On a host, this calls `Self::kill_namespace`. In a container, the stop record is
+    /// written later by the next fencer.
     ///
     /// # Errors
-    /// [`EndError`]: then it is not known that everything ended.
+    /// After an `TerminationError`, managed processes may still be running.
     pub fn kill(&mut self, within: Duration) -> Result<(), TerminationError> {
         let Some(container) = &self.container else { return self.kill_namespace(within).map(drop) };
         self.connection = None;
-        // A keeper that obeys cannot answer. The pidfd tells the outcome.
+        // Ignore the result: the supervisor kills PID 1 by killing itself, so it cannot reply on
+        // success. The pidfd shows whether the kill worked.
         let _ = container.kill(1);
         let has_ended =
             termination::wait_for_exit(&self.pidfd, within).map_err(TerminationError::Signal)?;

@@ -1,8 +1,10 @@
-//! The agent's side: launches or finds a fencer, asks it, and ends it when it does not answer.
+//! The agent's client for the fencer, the process that kills PostgreSQL when the lease expires. The
+//! client launches a fencer or attaches to a running one, sends it requests, and kills it if it
+//! stops responding.
 //!
-//! Every call blocks, but not for longer than its bound: call it from a thread that may wait. If a
-//! call fails with [`ClientError::Silent`], the heartbeat has stopped. Then
-//! [`Fencer::kill_namespace`] is the sure way to end PostgreSQL.
+//! Every call blocks, up to a timeout, so use the client only on a thread that may block. If a call
+//! fails with `FencerClientError::Silent`, the fencer is no longer responding.
+//! `FencerClient::kill_namespace` is then the reliable way to stop PostgreSQL.
 
 mod connection;
 mod container;
@@ -32,20 +34,23 @@ use crate::wire::{
     FencerStatus, ServerSignal, SignalTarget, StartCommand, StopMode,
 };
 
-/// Default bound on one answer.
+/// Default time to wait for one reply from the fencer.
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_millis(250);
-/// Pause between two looks at a fencer that is ending something.
+/// Interval between status requests while the client waits for the fencer to finish stopping a
+/// program.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Decides, after the bound on an answer has passed, whether the client waits for one more step.
+/// A callback that decides whether the client keeps waiting for the fencer after the normal reply
+/// timeout has elapsed.
 #[derive(Clone)]
 pub struct TimeoutExtension(Arc<dyn Fn(Duration) -> bool + Send + Sync>);
 
 impl TimeoutExtension {
-    /// The client asks again after this time.
+    /// The additional time that the client waits before it consults the callback again.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-    /// `lasts` gets the time for which the fencer has been silent.
+    /// Wraps a callback that receives the time already spent waiting for the fencer's reply, and
+    /// returns true to keep waiting.
     pub fn new(keep_waiting: impl Fn(Duration) -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(keep_waiting))
     }
@@ -61,64 +66,66 @@ impl std::fmt::Debug for TimeoutExtension {
     }
 }
 
-/// How to launch a fencer.
+/// The parameters for launching a new fencer.
 #[derive(Clone, Debug)]
 pub struct LaunchOptions {
-    /// The program that holds the fencer; normally this very one.
+    /// The executable that contains the fencer, normally the agent's own binary.
     pub program: PathBuf,
-    /// Its options; the stage is set by the launch.
+    /// The fencer's command-line options. Their `stage` is ignored, because a launch always begins
+    /// with the launch stage.
     pub options: FencerOptions,
-    /// The agent that commands it.
+    /// The identity of the agent that will control the fencer.
     pub agent: AgentId,
 }
 
-/// Why the fencer did not do what was asked.
+/// The reason why a request to the fencer, or an attempt to launch one, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FencerClientError {
-    /// There is no fencer on this state directory.
+    /// No fencer could be reached for this state directory.
     #[error("no fencer answers on {path}")]
     Absent {
-        /// Its socket.
+        /// Path of the fencer's Unix socket.
         path: PathBuf,
-        /// What connecting said.
+        /// The error from the connection attempt.
         #[source]
         source: io::Error,
     },
-    /// Launch: one lives there already. Attach to it.
+    /// The launch failed because a fencer is already running with this state directory. Attach to
+    /// that fencer instead.
     #[error("Regent's watchdog process (the fencer) is already running with this state directory")]
     AlreadyRunning,
-    /// Launch: it could not begin.
+    /// The fencer failed to start, for the given reason.
     #[error("the fencer did not start: {0}")]
     NotLaunched(String),
-    /// It did not answer in time: its heartbeat has stopped.
+    /// The fencer did not respond within the given time, so it may be frozen.
     #[error("Regent's watchdog process (the fencer) did not answer within {0:?}")]
     Silent(Duration),
-    /// The connection ended.
+    /// The connection to the fencer was closed or failed.
     #[error("the connection to Regent's watchdog process (the fencer) was closed")]
     Lost(#[source] io::Error),
-    /// It answered what it should not.
+    /// The fencer sent an invalid or unexpected reply, or its process could not be identified.
     #[error("unexpected answer from the fencer: {0}")]
     Strange(String),
-    /// It refused; nothing has changed.
+    /// The fencer refused the request and changed nothing.
     #[error("the fencer refused the request")]
     Refused(#[from] FencerRefusal),
-    /// A system call on this side failed.
+    /// A system call failed in the client's own process.
     #[error("{step}")]
     Step {
-        /// What was being done.
+        /// Short description of the step that failed.
         step: &'static str,
-        /// Why it failed.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
 }
 
-/// A fencer this agent commands.
+/// A blocking client through which the agent controls one fencer process.
 #[derive(Debug)]
 pub struct FencerClient {
     state_dir: PathBuf,
     agent: AgentId,
-    /// `None` for a fencer in another container.
+    /// PID of the fencer's init process, or `None` if the fencer runs in another container.
     pid: Option<Pid>,
     container: Option<FencerContainer>,
     pidfd: OwnedFd,
@@ -126,16 +133,18 @@ pub struct FencerClient {
     reply_timeout: Duration,
     timeout_extension: Option<TimeoutExtension>,
     fence_budget: Option<Duration>,
-    /// Last status heard, for the receipt the agent writes itself when the fencer is silent.
+    /// The last status received from the fencer. If the agent has to kill an unresponsive fencer,
+    /// it uses this status to write the stop record itself.
     last_status: Option<FencerStatus>,
 }
 
 impl FencerClient {
-    /// Starts a fencer and says hello to it.
+    /// Starts a new fencer, connects to it, and waits for its first status.
     ///
     /// # Errors
-    /// [`ClientError::AlreadyRunning`] if one lives there, or one whose namespace has not ended;
-    /// [`ClientError::NotLaunched`] with the reason.
+    /// `FencerClientError::AlreadyRunning` if a fencer is running with this state directory, or if
+    /// the PID namespace of an earlier fencer still exists. `FencerClientError::NotLaunched`, with
+    /// the reason, if the fencer fails to start.
     pub fn launch(launch: &LaunchOptions) -> Result<Self, FencerClientError> {
         let args: Vec<OsString> = launch.options.with_stage(crate::FencerStage::Launch).to_args();
         let mut command = Command::new(&launch.program);
@@ -145,7 +154,8 @@ impl FencerClient {
                 FencerClientError::Step { step: "cannot start the fencer's launcher", source }
             })?;
         let stdout = child.stdout.take().expect("it was asked for");
-        // Longer than the launcher's own bound, so that its reason is heard.
+        // Wait longer than the launcher's own timeout, so that its more specific error message
+        // arrives first.
         let report = read_report(stdout, STARTUP_TIMEOUT + Duration::from_secs(2));
         if report.is_err() {
             let _ = child.kill();
@@ -157,7 +167,8 @@ impl FencerClient {
                 if fencer.pid() != pid {
                     return Err(FencerClientError::Strange(format!("pid {pid} was launched")));
                 }
-                // Nothing runs under it yet, so a slow first answer does no harm.
+                // Allow a long timeout for the first reply. No server runs under this fencer yet,
+                // so the delay is harmless.
                 fencer.reply_timeout = STARTUP_TIMEOUT;
                 fencer.status()?;
                 fencer.reply_timeout = DEFAULT_REPLY_TIMEOUT;
@@ -172,11 +183,12 @@ impl FencerClient {
         }
     }
 
-    /// Finds the fencer that lives on `state_dir`. Works for one that is frozen too: that
-    /// shows at the first request, and [`Fencer::kill_namespace`] still ends it.
+    /// Connects to the fencer that is running with `state_dir`. This also succeeds if the fencer is
+    /// frozen: the first request then times out, and `FencerClient::kill_namespace` can still kill
+    /// the fencer.
     ///
     /// # Errors
-    /// [`ClientError::Absent`] if no fencer listens there.
+    /// `FencerClientError::Absent` if no fencer is listening on the socket in `state_dir`.
     pub fn attach(state_dir: &Path, agent: AgentId) -> Result<Self, FencerClientError> {
         let connection = match FencerConnection::connect(&state_dir.join(disk::SOCKET_FILE)) {
             Ok(connection) => Some(connection),
@@ -208,7 +220,8 @@ impl FencerClient {
         }
     }
 
-    /// The kernel has kept which process began to listen, so no file has to be believed.
+    /// Returns the PID and a pidfd of the process that listens on the fencer's socket. The PID
+    /// comes from the kernel's peer credentials, so no PID file has to be trusted.
     fn pidfd_from_socket(
         connection: &FencerConnection,
     ) -> Result<(Pid, OwnedFd), FencerClientError> {
@@ -220,12 +233,15 @@ impl FencerClient {
             .ok_or_else(|| FencerClientError::Strange("it is in another PID namespace".into()))?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())
             .map_err(|e| step("cannot open a pidfd for the fencer")(e.into()))?;
-        // The listener still lives, so the number was still its own when the pidfd was opened.
+        // Guard against PID reuse: if the connection is still open, the fencer was alive when the
+        // pidfd was opened, so the pidfd refers to the right process.
         connection.check_alive()?;
         Ok((pid, pidfd))
     }
 
-    /// Finds a fencer by its record, if it has been frozen for so long that its queue is full.
+    /// Returns the PID and a pidfd of the fencer from the process record in `state_dir`. This is
+    /// the fallback for a fencer that has been frozen for so long that its socket's listen queue is
+    /// full.
     fn pidfd_from_record(state_dir: &Path) -> Result<(Pid, OwnedFd), FencerClientError> {
         let step = |step| move |source| FencerClientError::Step { step, source };
         let unknown = || {
@@ -241,15 +257,17 @@ impl FencerClient {
         let pid = Pid::from_raw(record.pid).ok_or_else(unknown)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())
             .map_err(|e| step("cannot open a pidfd for the fencer")(e.into()))?;
-        // It exists after the opening, so the number was its own at the opening.
+        // Guard against PID reuse: if the recorded process still exists now, the PID also belonged
+        // to it when the pidfd was opened.
         if !record.is_process_alive().map_err(step("cannot read the fencer's process record"))? {
             return Err(unknown());
         }
         Ok((pid, pidfd))
     }
 
-    /// Sends hello; its answer is read with the first request, so that a frozen fencer can be
-    /// attached to.
+    /// Sends `FencerRequest::Hello` on a new connection without waiting for the reply, so that
+    /// attaching to a frozen fencer does not block. The reply is read before the first real
+    /// request.
     fn send_hello(
         &self,
         mut connection: FencerConnection,
@@ -265,12 +283,13 @@ impl FencerClient {
         Ok(connection)
     }
 
-    /// Changes the bound on one answer; the agent's is its fence budget.
+    /// Sets the time to wait for each reply from the fencer. The agent sets it to the fence budget,
+    /// the time allowed for killing the server after a lease deadline.
     pub fn set_reply_timeout(&mut self, within: Duration) {
         self.reply_timeout = within;
     }
 
-    /// Lets `patience` extend the bound on each answer.
+    /// Installs a callback that can extend the wait for a reply beyond the normal timeout.
     pub fn set_timeout_extension(&mut self, extension: TimeoutExtension) {
         if let Some(connection) = &mut self.connection {
             connection.timeout_extension = Some(extension.clone());
@@ -278,27 +297,32 @@ impl FencerClient {
         self.timeout_extension = Some(extension);
     }
 
-    /// Sets how long after a deadline everything must have ended. The kernel's deadline lies in the
-    /// middle of that time. It follows a new value from the next question on. If this is never
-    /// called: 250 ms.
+    /// Sets the fence budget: the time after a lease deadline by which all managed processes must
+    /// have exited. The default is 250 ms.
+    ///
+    /// The kernel's backup deadline is half this budget after the lease deadline. The fencer learns
+    /// the new value with the next request.
     pub fn set_fence_budget(&mut self, budget: Duration) {
         self.fence_budget = Some(budget);
-        // The fencer hears of it in the next greeting, so the next call has to connect anew.
+        // The budget is sent only in `FencerRequest::Hello`, so drop the connection to make the
+        // next call reconnect.
         self.connection = None;
     }
 
-    /// Pid of the init as this process sees it. For a fencer in another container it is 1, as
-    /// [`Container::proc`] shows it.
+    /// Returns the PID of the fencer's init process as seen by the caller. For a fencer in another
+    /// container it returns 1, which is the PID in that container's `/proc` (see
+    /// `FencerContainer::open_proc_dir`).
     pub fn pid(&self) -> i32 {
         self.pid.map_or(1, |pid| pid.as_raw_nonzero().get())
     }
 
-    /// The state directory.
+    /// Returns the directory that holds the fencer's socket, lock file and stop record.
     pub fn state_dir(&self) -> &Path {
         &self.state_dir
     }
 
-    /// The last status heard, without asking.
+    /// Returns the last status received from the fencer without sending a request, or `None` if
+    /// none has been received yet.
     pub fn last_status(&self) -> Option<&FencerStatus> {
         self.last_status.as_ref()
     }
@@ -316,8 +340,9 @@ impl FencerClient {
                 self.send_hello(connection, false)?
             }
         };
-        // If a line failed in the middle of an answer, it is not used again: its later answers
-        // would be taken for those to other requests. The next call connects anew.
+        // Reuse the connection only after a complete reply or a refusal. After any other error, a
+        // late reply could be mistaken for the reply to the next request, so the next call
+        // reconnects.
         let answered = connection.round_trip(request, until, self.reply_timeout);
         let keep = matches!(answered, Ok(_) | Err(FencerClientError::Refused(_)));
         if keep {
@@ -345,44 +370,52 @@ impl FencerClient {
         })
     }
 
-    /// The heartbeat: answered from the fencer's main loop, or not at all.
+    /// Fetches the fencer's status. Only the fencer's main loop can reply, so this call also serves
+    /// as a heartbeat.
     ///
     /// # Errors
-    /// [`ClientError`]; `Silent` means frozen, `Absent` or `Lost` gone, `Refused` superseded.
+    /// `FencerClientError::Silent` if the fencer is frozen, `Absent` or `Lost` if it has exited,
+    /// and `Refused` if another agent has taken control of it.
     pub fn status(&mut self) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Status)
     }
 
-    /// Raises the deadline. The status says what is in force, which is the older deadline if that is
-    /// later.
+    /// Sets or extends the lease deadline. The returned status shows the deadline in force, which
+    /// remains the previous deadline of the same epoch if that one is later.
     ///
     /// # Errors
-    /// As [`Fencer::status`]; refused when it fired or the numbers are older.
+    /// The same errors as `FencerClient::status`. The fencer also refuses if the deadline has
+    /// already expired, or if the epoch and renewal number are out of date.
     pub fn arm(&mut self, arm: &FencerDeadline) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Arm(*arm))
     }
 
-    /// Takes the deadline away, for a committed pause.
+    /// Removes the lease deadline for a maintenance pause that the Raft log committed at revision
+    /// `pause`.
     ///
     /// # Errors
-    /// As [`Fencer::status`]; refused when it fired or the pause is older.
+    /// The same errors as `FencerClient::status`. The fencer also refuses if the deadline has
+    /// already expired, or if it has applied a newer pause.
     pub fn disarm(&mut self, pause: Revision) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Disarm { pause })
     }
 
-    /// Starts a program; the status holds its pid as seen inside.
+    /// Starts a program under the fencer. The returned status has the program's PID inside the
+    /// fencer's PID namespace.
     ///
     /// # Errors
-    /// As [`Fencer::status`]; refused when one runs, the last receipt is not named, the lease is not
-    /// above what fired, or the program does not start.
+    /// The same errors as `FencerClient::status`. The fencer also refuses if a program is already
+    /// running, if the command does not acknowledge the last stop record, if the lease is out of
+    /// date or expired, or if the program fails to start.
     pub fn start(&mut self, command: &StartCommand) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Start(command.clone()))
     }
 
-    /// Asks for a stop, without waiting for it.
+    /// Asks the fencer to stop the program, and returns without waiting for the program to exit.
+    /// Processes that remain after `kill_after` are killed.
     ///
     /// # Errors
-    /// As [`Fencer::status`]; refused when nothing runs.
+    /// The same errors as `FencerClient::status`. The fencer also refuses if no program is running.
     pub fn request_stop(
         &mut self,
         mode: StopMode,
@@ -392,10 +425,12 @@ impl FencerClient {
         self.request_status(&FencerRequest::Stop { mode, kill_after_ms })
     }
 
-    /// Stops what runs and waits for the receipt. Everything left is killed after `kill_after`.
+    /// Stops the running program, waits until all its processes have exited, and returns the stop
+    /// record. Processes that remain after `kill_after` are killed.
     ///
     /// # Errors
-    /// As [`Fencer::request_stop`]; `Silent` if no receipt came within `kill_after` and 5 s more.
+    /// The same errors as `FencerClient::request_stop`, and `FencerClientError::Silent` if no stop
+    /// record appears within `kill_after` plus 5 s.
     pub fn stop(
         &mut self,
         mode: StopMode,
@@ -417,10 +452,11 @@ impl FencerClient {
         }
     }
 
-    /// Sends a signal to one process.
+    /// Sends a signal to one managed process.
     ///
     /// # Errors
-    /// As [`Fencer::status`]; refused when nothing runs, or it is not for that process.
+    /// The same errors as `FencerClient::status`. The fencer also refuses if no program is running,
+    /// or if the signal is not allowed for the target or cannot be delivered.
     pub fn signal(
         &mut self,
         target: SignalTarget,
@@ -429,18 +465,20 @@ impl FencerClient {
         self.request_status(&FencerRequest::Signal { target, notice })
     }
 
-    /// Ends the fencer.
+    /// Asks the fencer process to exit.
     ///
     /// # Errors
-    /// As [`Fencer::status`]; refused while anything runs.
+    /// The same errors as `FencerClient::status`. The fencer also refuses while a program is
+    /// running.
     pub fn quit(&mut self) -> Result<(), FencerClientError> {
         self.send_request(&FencerRequest::Quit).map(drop)
     }
 
-    /// A second connection, on which the fencer tells of ends as they happen.
+    /// Opens a second connection on which the fencer reports events, such as a lease expiry or the
+    /// program's exit, as they happen.
     ///
     /// # Errors
-    /// As [`Fencer::status`].
+    /// The same errors as `FencerClient::status`.
     pub fn watch(&self) -> Result<FencerEventStream, FencerClientError> {
         let connection = FencerConnection::connect(&self.state_dir.join(disk::SOCKET_FILE))?;
         let mut connection = self.send_hello(connection, true)?;
@@ -448,13 +486,18 @@ impl FencerClient {
         Ok(FencerEventStream { connection })
     }
 
-    /// Ends everything through the init's pidfd, whether it runs or is frozen, and writes the
-    /// receipt. The proof is that the end of pid 1 was seen. Without a namespace this first kills
-    /// all descendants that can be found, and the receipt says weak. Epoch and number are burnt, as
-    /// when a deadline fires.
+    /// Kills the fencer and all managed processes, even if the fencer is frozen, and writes the
+    /// stop record in its place.
+    ///
+    /// SIGKILL is sent through the pidfd of the fencer's init process. Observing the exit of that
+    /// process proves that its whole PID namespace is gone. Without a namespace, this method first
+    /// kills every descendant that it can find, and the record has only `Proof::Weak`. As after a
+    /// lease expiry, the next fencer refuses any lease up to the epoch and renewal number in the
+    /// record.
     ///
     /// # Errors
-    /// [`EndError`]: then it is not known that everything ended. A container needs [`Self::kill`].
+    /// After an `TerminationError`, managed processes may still be running. This method always
+    /// fails for a fencer in a container; use `Self::kill` there.
     pub fn kill_namespace(&mut self, within: Duration) -> Result<StopRecord, TerminationError> {
         if self.container.is_some() {
             return Err(TerminationError::Signal(io::ErrorKind::Unsupported.into()));
@@ -464,17 +507,18 @@ impl FencerClient {
         termination::kill_and_record(&self.state_dir, self.pid(), &self.pidfd, seen, within)
     }
 
-    /// Whether the fencer's process has ended. With [`Protection::Namespace`] this means that all it
-    /// started has ended too.
+    /// True if the fencer process has exited. With `Containment::Namespace`, every process that the
+    /// fencer started has then exited too.
     pub fn has_exited(&self) -> bool {
         termination::wait_for_exit(&self.pidfd, Duration::ZERO).unwrap_or(false)
     }
 
-    /// Host pid of the process that is `inside` to the namespace; `None` if there is none. For a fencer in
-    /// another container it is the pid in [`Container::proc`], which is the same number.
+    /// Translates the PID `inside`, from the fencer's PID namespace, to a PID on the host. Returns
+    /// `None` if no such process exists. For a fencer in another container the PID is returned
+    /// unchanged, for use with `FencerContainer::open_proc_dir`.
     ///
     /// # Errors
-    /// When `/proc` cannot be read.
+    /// Fails if `/proc` cannot be read.
     pub fn host_pid(&self, inside: i32) -> io::Result<Option<i32>> {
         if self.container.is_some() {
             return Ok(Some(inside));
@@ -493,18 +537,18 @@ impl FencerClient {
     }
 }
 
-/// Events of one fencer, in order.
+/// A connection that delivers the events of one fencer in the order in which they happened.
 #[derive(Debug)]
 pub struct FencerEventStream {
     connection: FencerConnection,
 }
 
 impl FencerEventStream {
-    /// The next event; `None` if none came within `within`.
+    /// Waits for the next event. Returns `None` if no event arrives before `within` has elapsed.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] when the connection ended: the fencer is gone, or another agent took
-    /// over; `attach` tells which.
+    /// `FencerClientError::Lost` if the connection was closed, because the fencer exited or another
+    /// agent took control. Attach to the fencer again to find out which.
     pub fn next_event(
         &mut self,
         within: Duration,

@@ -1,8 +1,10 @@
-//! The end of a fencer that does not answer, or is gone (protocol.md E1).
+//! Kills an unresponsive fencer, or confirms that a fencer has exited, and writes the stop record
+//! in its place.
 //!
-//! In a namespace the agent sends SIGKILL to pid 1 through its pidfd. That ends every process in
-//! the namespace, frozen ones too. The kernel reports the end of pid 1 only after all the others
-//! have ended. So the proof is that this end was seen.
+//! With a PID namespace, the agent sends SIGKILL to PID 1 through a pidfd. This kills every process
+//! in the namespace, including frozen ones. The kernel reports the exit of PID 1 only after all the
+//! others have exited, so observing that exit proves that PostgreSQL has stopped. This is the basis
+//! of the process containment rule (E1).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,36 +20,40 @@ use crate::receipt::{self, StopRecord, StopRecordError, TerminationProof, Termin
 use crate::wire::{Containment, FencerStatus};
 use crate::{clock, descendants, disk};
 
-/// Pause between two rounds of the weak way, or two looks at an end.
+/// Interval between checks for a process's exit, and between rounds of killing descendants when
+/// there is no PID namespace.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Why it is not known that everything ended.
+/// The reason why the client could not confirm that the fencer and all its processes have exited.
 #[derive(Debug, thiserror::Error)]
 pub enum TerminationError {
-    /// The signal could not be sent.
+    /// The kill signal could not be sent to the fencer.
     #[error("cannot kill the fencer")]
     Signal(#[source] io::Error),
-    /// Its end was not seen in time: a process hangs in the kernel. Wait again.
+    /// The fencer did not exit within the given time, for example because a process is stuck in the
+    /// kernel. The caller should wait again.
     #[error(
         "Regent's watchdog process (the fencer) and its child processes did not exit within {0:?}; \
          one may be stuck in the kernel"
     )]
     NotSeen(Duration),
-    /// A file of the state directory could not be read or written.
+    /// A file in the state directory could not be read or written, or the state of a process could
+    /// not be queried.
     #[error("the state directory cannot be used")]
     State(#[source] io::Error),
-    /// The last receipt is damaged.
+    /// The last stop record is unreadable or damaged.
     #[error(
         "Regent's watchdog process (the fencer) has an unreadable or damaged record of the last \
          server stop"
     )]
     Receipt(#[from] StopRecordError),
-    /// No init ever ran there.
+    /// The state directory has no process record, so no fencer has been launched with it.
     #[error("Regent's watchdog process (the fencer) has never run with this state directory")]
     NoRecord,
 }
 
-/// Waits until the process behind `pidfd` has ended; `false` if it had not within `within`.
+/// Waits until the process identified by `pidfd` exits. Returns `false` if it is still running
+/// after `within`.
 pub(super) fn wait_for_exit(pidfd: &OwnedFd, within: Duration) -> io::Result<bool> {
     let until = Instant::now() + within;
     loop {
@@ -63,7 +69,8 @@ pub(super) fn wait_for_exit(pidfd: &OwnedFd, within: Duration) -> io::Result<boo
     }
 }
 
-/// Kills, waits, and leaves the receipt that the fencer could not write itself.
+/// Kills the fencer and all managed processes, waits for them to exit, and writes the stop record
+/// that the fencer could not write itself.
 pub(super) fn kill_and_record(
     state_dir: &Path,
     pid: i32,
@@ -78,9 +85,10 @@ pub(super) fn kill_and_record(
     let until = Instant::now() + within;
     let mut killed = Vec::new();
     if record.protection != Containment::Namespace {
-        // Orphans are given to the init as long as it lives, even if it is frozen. Once it is gone
-        // they cannot be found. So it is frozen here, and not killed yet: it starts nothing more
-        // meanwhile.
+        // Without a PID namespace, orphaned processes are reparented to the fencer as long as it
+        // exists, even if it is frozen. Once it has exited, they can no longer be found. So first
+        // suspend the fencer, which keeps it from starting anything new, and kill it only after all
+        // its descendants.
         let _ = pidfd_send_signal(pidfd, Signal::STOP);
         loop {
             let found = descendants::kill_descendants_once(pid).map_err(TerminationError::State)?;
@@ -102,9 +110,9 @@ pub(super) fn kill_and_record(
     if !wait_for_exit(pidfd, left).map_err(TerminationError::State)? {
         return Err(TerminationError::NotSeen(within));
     }
-    // The killed processes were not reaped while their parent was frozen. PostgreSQL takes the
-    // number of such a zombie in its lock file for a running server. So this waits for them, but
-    // not for longer than `within`: a zombie does nothing.
+    // The killed processes remained zombies while their parent was suspended. PostgreSQL would
+    // mistake a zombie's PID in its lock file for a running server, so wait until they are reaped.
+    // A timeout here is not an error, because a zombie cannot do anything.
     let zombie =
         |pid: &i32| disk::read_proc_stat(&pid.to_string()).is_ok_and(|stat| stat.state == 'Z');
     while killed.iter().any(zombie) && Instant::now() < until {
@@ -113,7 +121,9 @@ pub(super) fn kill_and_record(
     record_fencer_exit(state_dir, &record, last_status, killed_at)
 }
 
-/// Writes the receipt of an end that was seen from outside, unless the fencer wrote one for it.
+/// Writes a stop record for a fencer whose exit the agent has observed. The epoch and renewal
+/// number come from that fencer's last known status, or from the previous stop record if no status
+/// is available.
 fn record_fencer_exit(
     state_dir: &Path,
     record: &InitRecord,
@@ -150,26 +160,30 @@ fn record_fencer_exit(
     Ok(receipt)
 }
 
-/// What is known of a fencer that is gone.
+/// Information about a fencer that is confirmed to have exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExitedFencer {
-    /// Its nonce.
+    /// Random identifier of the fencer process that exited.
     pub fencer: Nonce,
-    /// What its end proves about all it started.
+    /// How reliably the fencer's exit proves that all the processes it started have exited too.
     pub proof: TerminationProof,
-    /// The last receipt of this state directory, of this fencer or one before.
+    /// The last stop record in the state directory, which may be from an earlier fencer. `None` if
+    /// there is no record.
     pub receipt: Option<StopRecord>,
 }
 
-/// Waits until the last init of `state_dir` has ended, whatever ended it. An agent calls this if no
-/// fencer listens at the socket. A closed socket or a free lock proves nothing yet: an init closes
-/// its files before its namespace ends.
+/// Waits until the most recent fencer of `state_dir` has exited, for whatever reason. The agent
+/// calls this when nothing listens on the fencer's socket. A closed socket or a released lock is
+/// not enough proof, because the fencer's files are closed before the other processes in its
+/// namespace have exited.
 ///
-/// If that init had no time for its receipt, this writes one for it. Otherwise the receipt of an
-/// earlier run could pass for its own, and that run may have been armed where this one was weak.
+/// If that fencer left no final stop record and the machine has not rebooted, this function writes
+/// one. Otherwise the record of an earlier fencer could be mistaken for it, and that fencer may
+/// have had a PID namespace while this one did not.
 ///
 /// # Errors
-/// [`EndError::NotSeen`] if it still exists after `within`; [`EndError::NoRecord`] if none ever was.
+/// `TerminationError::NotSeen` if the fencer still exists after `within`.
+/// `TerminationError::NoRecord` if no fencer has been launched with this directory.
 pub fn await_fencer_exit(
     state_dir: &Path,
     within: Duration,
@@ -187,7 +201,7 @@ pub fn await_fencer_exit(
     let rebooted = clock::boot_id().map_err(TerminationError::State)? != record.boot_id;
     let proof = match record.protection {
         Containment::Weak { .. } if !rebooted => TerminationProof::Weak,
-        // Nothing outlives a reboot either.
+        // A reboot is as conclusive as a PID namespace, because no process survives it.
         _ => TerminationProof::Namespace,
     };
     let last = receipt::read_stop_record(state_dir)?;
@@ -195,14 +209,16 @@ pub fn await_fencer_exit(
         it.fencer == record.fencer && !matches!(it.proof, TerminationProof::EndOfInit)
     };
     let receipt = match last {
-        // After a reboot no receipt is written here: the clocks of that boot are over.
+        // After a reboot, write no new record: its timestamps would have to come from the clocks of
+        // the previous boot, which no longer exist.
         last if rebooted || last.as_ref().is_some_and(is_own_record) => last,
         _ => Some(record_fencer_exit(state_dir, &record, None, clock::now())?),
     };
     Ok(ExitedFencer { fencer: record.fencer, proof, receipt })
 }
 
-/// What `pid` is called in the innermost namespace it lives in.
+/// Translates a host PID to the same process's PID in its innermost PID namespace. Returns `None`
+/// if the process does not exist or its status cannot be read.
 pub(super) fn namespace_pid(pid: i32) -> Option<i32> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;

@@ -1,10 +1,13 @@
-//! The agent's access to the processes of the fencer's container: both sides of the keeper's socket.
+//! Gives the agent access to the processes in the fencer's container. This module has both the
+//! server side, which runs in the fencer's supervisor process, and the agent's client side.
 //!
-//! The keeper hands out the container's `/proc` and pidfds. It also kills, because a signal cannot cross
-//! into a sibling PID namespace. It answers while the init is frozen.
+//! The supervisor passes file descriptors for the container's `/proc` and for pidfds. It also kills
+//! processes for the agent, because a signal cannot be sent into a sibling PID namespace. It keeps
+//! responding while the fencer's init process is frozen.
 //!
-//! The socket is abstract, so it belongs to the network namespace. The agent of a second pod on the same
-//! volume does not find it, and so never commands this fencer (F5).
+//! The socket has an abstract name, so it is visible only within the pod's network namespace. An
+//! agent in another pod that mounts the same volume cannot find it and so never controls this
+//! fencer, as the fencer access control rule (F5) requires.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Write};
@@ -28,10 +31,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire;
 
-/// Each side waits so long for the other's one message.
+/// The time that each side waits for the other side's request or reply.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What an agent asks of the keeper. A pid has a meaning only in the container of the named fencer.
+/// A request from the agent to the supervisor process in the fencer's container. A request with a
+/// PID also identifies the fencer, because the PID could refer to a different process after the
+/// container restarts.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum ContainerRequest {
     Proc,
@@ -39,7 +44,8 @@ pub(crate) enum ContainerRequest {
     Kill { fencer: Nonce, pid: i32 },
 }
 
-/// What the keeper answers. The descriptor, if one was asked for, comes with the same message.
+/// The supervisor's reply to the agent. If the agent requested a file descriptor, the descriptor is
+/// attached to the same socket message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ContainerReply {
     fencer: Nonce,
@@ -51,14 +57,16 @@ fn socket_name(state_dir: &Path) -> io::Result<String> {
     Ok(format!("regent-keeper-{}-{}", dir.dev(), dir.ino()))
 }
 
-/// Starts the keeper's thread for these calls.
+/// Starts the thread in the supervisor process that serves the agent's requests for `/proc`, pidfds
+/// and kills.
 pub(super) fn serve(state_dir: &Path, fencer: Nonce) -> io::Result<()> {
     let address = SocketAddr::from_abstract_name(socket_name(state_dir)?)?;
     let listener = UnixListener::bind_addr(&address)?;
     let body = move || {
         for stream in listener.incoming() {
             match stream {
-                // The caller learns of a failure by the closed connection.
+                // Errors are dropped here, because the client detects them when the connection
+                // closes.
                 Ok(stream) => drop(serve_connection(&stream, fencer)),
                 Err(_) => std::thread::sleep(MESSAGE_TIMEOUT),
             }
@@ -98,15 +106,16 @@ fn execute_request(call: ContainerRequest, own: Nonce) -> io::Result<Option<Owne
         }
         ContainerRequest::Kill { fencer, pid } => {
             let pid = process(fencer, pid)?;
-            // Only the end of its tracer kills process 1.
+            // PID 1 ignores a SIGKILL from inside its own namespace, but it dies when its tracer
+            // exits. The supervisor is that tracer, so it kills itself instead.
             kill_process(if pid.is_init() { getpid() } else { pid }, Signal::KILL)?;
             Ok(None)
         }
     }
 }
 
-/// One run of the fencer's container, as an agent in another container reaches it. Each call blocks for at
-/// most a second.
+/// A handle through which the agent inspects and kills processes in the fencer's container. It is
+/// valid only until that container restarts. Each call blocks for at most one second.
 #[derive(Clone, Debug)]
 pub struct FencerContainer {
     socket_name: String,
@@ -114,33 +123,35 @@ pub struct FencerContainer {
 }
 
 impl FencerContainer {
-    /// Finds the keeper of `state_dir` in this network namespace.
+    /// Connects to the supervisor process that serves `state_dir` in this network namespace, and
+    /// returns a handle to its container.
     pub(crate) fn find(state_dir: &Path) -> io::Result<Self> {
         let socket = socket_name(state_dir)?;
         let (fencer, _) = call_supervisor(&socket, ContainerRequest::Proc)?;
         Ok(Self { socket_name: socket, fencer })
     }
 
-    /// The container's `/proc`, as an open directory.
+    /// Opens the container's `/proc` directory.
     ///
     /// # Errors
-    /// The keeper does not answer, or the container has ended.
+    /// Fails if the supervisor process does not respond, or if the container has exited or
+    /// restarted.
     pub fn open_proc_dir(&self) -> io::Result<OwnedFd> {
         self.request_fd(ContainerRequest::Proc)
     }
 
-    /// A pidfd of the process that has this pid in the container.
+    /// Opens a pidfd for the process that has the PID `pid` inside the container.
     ///
     /// # Errors
-    /// As [`Self::proc`], or there is no such process.
+    /// The same errors as `Self::open_proc_dir`. Also fails if there is no such process.
     pub fn open_pidfd(&self, pid: i32) -> io::Result<OwnedFd> {
         self.request_fd(ContainerRequest::Pidfd { fencer: self.fencer, pid })
     }
 
-    /// Sends SIGKILL to one process of the container.
+    /// Sends SIGKILL to the process that has the PID `pid` inside the container.
     ///
     /// # Errors
-    /// As [`Self::pidfd`].
+    /// The same errors as `Self::open_pidfd`.
     pub fn kill(&self, pid: i32) -> io::Result<()> {
         call_supervisor(&self.socket_name, ContainerRequest::Kill { fencer: self.fencer, pid })
             .map(drop)
@@ -162,12 +173,14 @@ impl FencerContainer {
 }
 
 fn call_supervisor(name: &str, request: ContainerRequest) -> io::Result<(Nonce, Option<OwnedFd>)> {
-    // A blocking connect would wait for ever at the full queue of a frozen keeper.
+    // Connect without blocking. If the supervisor is frozen and its listen queue is full, a
+    // blocking `connect` would wait forever.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     connect(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
     let mut stream = UnixStream::from(socket);
-    // An abstract name has no owner, so any user could listen there.
+    // An abstract socket name has no owner or permissions, so any user could be listening on it.
+    // Unless this process is root, require the listener to run as the same user.
     if !geteuid().is_root() && getsockopt(&stream, PeerCredentials)?.uid() != geteuid().as_raw() {
         return Err(io::Error::other("the fencer's container runs as another user"));
     }

@@ -1,7 +1,8 @@
-//! Copies the program's log file to the container's standard output.
+//! Copies the managed program's log file to the container's standard output.
 //!
-//! The program writes to a file, as on a host, because the agent reads there why a start failed. So a reader
-//! of standard output that stalls holds up only this thread, and neither the program nor a fence.
+//! The program logs to a file, as it does on a host, because the agent reads that file to find out
+//! why a start failed. As a result, a stalled reader of standard output blocks only the copying
+//! thread, and never the program or fencing.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,14 +13,17 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Pause between two looks at the file.
+/// Interval between checks of the log file for new data.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The init waits so long before it exits, so that the last lines are copied.
+/// The time that the fencer waits before it exits, so that the last log lines are copied to
+/// standard output.
 pub(crate) const FINAL_FLUSH_DELAY: Duration = Duration::from_millis(250);
-/// So much of the copied log stays on the volume. No logrotate runs in a container.
+/// Number of already copied bytes at the end of the log file that stay on the volume. Older data is
+/// deallocated, because no logrotate runs in a container.
 const RETAINED_LOG_BYTES: u64 = 8 << 20;
 
-/// Starts the thread. It begins at the present end of the file.
+/// Starts a thread that copies new data from the log file at `path` to standard output, beginning
+/// at the current end of the file.
 pub(super) fn spawn_copy_thread(path: &Path) -> io::Result<()> {
     let mut out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let mut copied = std::fs::metadata(path).map_or(0, |file| file.len());
@@ -58,7 +62,8 @@ fn copy_new_data(path: &Path, copied: &mut u64, out: &mut impl Write) -> io::Res
         *copied += count as u64;
     }
     if *copied > RETAINED_LOG_BYTES {
-        // A truncation would lose the lines that the program appends meanwhile.
+        // Free the old data by punching a hole. Truncating the file would lose any lines that the
+        // program appends at the same time.
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         fallocate(&file, hole, 0, *copied - RETAINED_LOG_BYTES)?;
     }

@@ -1,14 +1,16 @@
-//! The fencer as process 1 of a container, without a capability (ADR 0039).
+//! Support for running the fencer as PID 1 of a container, without any Linux capabilities (ADR
+//! 0039).
 //!
 //! ```text
-//!  container of PostgreSQL                                   container of the agent
-//!    init = process 1 <──────── socket on the volume ──────────── agent
-//!     ├─> keeper <───────────── abstract socket (`access`) ─────────┘
-//!     │     traces the init, holds its deadline, kills for it, copies the log
+//!  PostgreSQL container                                      agent container
+//!    init (PID 1) <──────────── socket on the volume ──────────── agent
+//!     ├─> supervisor <───────── abstract socket (`access`) ─────────┘
+//!     │     traces init, owns the kernel timer, kills processes, copies the log
 //!     └─> exec ──> postgres
 //! ```
 //!
-//! The init is the same loop as on a host. This module has what differs.
+//! The init process runs the same main loop as on a host. This module contains only the parts that
+//! differ.
 
 pub(crate) mod access;
 pub(crate) mod log;

@@ -1,8 +1,11 @@
-//! What a container's fencer can prove about the fencer before it (F7).
+//! Determines whether a fencer in a container can prove that the previous fencer and its server
+//! have exited. This implements the inherited fencer lock rule (F7).
 //!
-//! A pid of another container means nothing here. The proof is the lock, which all processes of the
-//! predecessor held. It counts only for the same file in the same boot: the lock of a snapshot is free while
-//! the original runs, and so is the lock of a volume that was taken from a machine that still runs.
+//! A PID from the previous container is meaningless in the new one. The proof is instead the lock
+//! on the state directory, which every process of the previous fencer held. Acquiring the lock
+//! counts as proof only for the same file in the same boot. On a volume snapshot, or on a volume
+//! detached from a machine that is still running, the lock is free even though the original server
+//! may still be running.
 
 use std::fs::File;
 use std::io;
@@ -19,18 +22,24 @@ use crate::{clock, disk, two_slot};
 
 const RECORD_FILE: &str = "container";
 
-/// One run of the fencer, and the lock that its processes hold.
+/// Identifies one fencer process and the lock file that its processes hold. It is stored in the
+/// state directory, so that the next fencer can check whether it acquired the same lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FencerLockRecord {
     fencer: Nonce,
     boot_id: String,
-    /// The kernel gives device and inode to no other file while a process has this one open.
+    /// Device number of the lock file. Together with `inode` it identifies the file, because the
+    /// kernel does not reuse the pair while any process has the file open.
     device: u64,
     inode: u64,
 }
 
-/// What the lock that `own` has taken proves. A doubt about an earlier fencer passes on, so that a restart
-/// of the container does not turn it into a proof.
+/// Decides whether acquiring the lock described by `own` proves that the previous fencer's
+/// processes have exited.
+///
+/// The proof is conclusive only if the previous fencer held the same lock in the same boot, and the
+/// proof in the last stop record was not weak. Otherwise merely restarting the container would turn
+/// an inconclusive proof into a conclusive one.
 fn evaluate_lock_proof(
     previous: Option<&FencerLockRecord>,
     own: &FencerLockRecord,
@@ -43,8 +52,10 @@ fn evaluate_lock_proof(
     if is_same_lock && !has_doubt { TerminationProof::Namespace } else { TerminationProof::Weak }
 }
 
-/// Makes the last receipt true for the predecessor, and then records this run. The predecessor may have
-/// started a program after its last receipt.
+/// Ensures that the last stop record describes the previous fencer and has the proof that the lock
+/// now provides, and then records the current fencer and its lock. The existing stop record cannot
+/// simply be trusted, because the previous fencer may have started another program after writing
+/// it.
 pub(crate) fn record_predecessor_exit(dir: &Path, lock: &File, fencer: Nonce) -> io::Result<()> {
     let file = lock.metadata()?;
     let own = FencerLockRecord {
@@ -54,7 +65,8 @@ pub(crate) fn record_predecessor_exit(dir: &Path, lock: &File, fencer: Nonce) ->
         inode: file.ino(),
     };
     let last = receipt::read_stop_record(dir).map_err(io::Error::other)?;
-    // The programs of a fencer that an agent launched do not hold the lock.
+    // If the previous fencer was launched by an agent instead of as a container, its programs did
+    // not inherit the lock, so acquiring the lock proves nothing.
     let launched = disk::read_init_record(dir)?.map(|it| it.fencer);
     let previous = two_slot::read(dir, RECORD_FILE)?.filter(|_| launched.is_none());
     let previous: Option<FencerLockRecord> =

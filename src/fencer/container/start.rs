@@ -1,5 +1,6 @@
-//! The start of process 1: it checks that the container is its own, waits for its predecessor, and starts
-//! the keeper.
+//! The startup steps of a fencer that is PID 1 of a container. The fencer checks that no other
+//! process shares its PID namespace, waits until the previous fencer's processes have exited, and
+//! starts the supervisor process.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
@@ -24,28 +25,32 @@ use crate::launch::STARTUP_TIMEOUT;
 use crate::options::{FencerOptions, FencerStage};
 use crate::{disk, wire};
 
-/// Pause between two tries of the lock.
+/// Interval between attempts to lock the state directory.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The init's first message to its keeper. The answer is the reason why the trace failed, if it did.
+/// The first message from the fencer's init process to its supervisor process. The supervisor
+/// replies with the reason why it cannot trace the init process, or with `null` on success.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SupervisorHandshake {
     pub(super) fencer: Nonce,
-    /// The thread of the init that the keeper traces.
+    /// Id of the thread in the init process that the supervisor should trace.
     pub(super) thread: i32,
 }
 
-/// Whether this signal asks a container to stop. Images of PostgreSQL name SIGINT for that.
+/// True if the signal with this number asks the container to stop. SIGINT counts because
+/// PostgreSQL's container images use it as their stop signal.
 pub(crate) fn is_stop_signal(number: u32) -> bool {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT].iter().any(|it| *it as u32 == number)
 }
 
-/// Whether the namespace has no process but the caller and process 1.
+/// True if the PID namespace contains no process other than the caller and PID 1.
 pub(super) fn is_namespace_empty() -> bool {
     kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH)
 }
 
-/// A fence kills the whole PID namespace, so that must hold nothing else.
+/// Checks that this process is PID 1, that `/proc` belongs to its PID namespace, and that the
+/// namespace has no other process. Fencing kills the whole namespace, so it would also kill any
+/// unrelated process there.
 pub(crate) fn check_dedicated_namespace() -> io::Result<()> {
     let why = if getpid().as_raw() != 1 {
         "the fencer is not process 1: make it the container's command, and turn shareProcessNamespace off"
@@ -59,8 +64,12 @@ pub(crate) fn check_dedicated_namespace() -> io::Result<()> {
     Err(io::Error::other(why))
 }
 
-/// Waits for the lock of the state directory. Every process that the fencer starts inherits the lock, so it
-/// is free only when the last of them has ended (F7).
+/// Waits for the lock on the state directory, and fails if the container receives a stop signal
+/// first.
+///
+/// Every process that the fencer starts inherits this lock, so the lock becomes free only after the
+/// last of them has exited. The inherited fencer lock rule (F7) uses this as proof that the
+/// previous fencer's server has stopped.
 pub(crate) fn await_lock(dir: &Path, signals: &SignalFd) -> io::Result<File> {
     disk::create_state_dir(dir)?;
     let mut has_logged = false;
@@ -84,8 +93,10 @@ pub(crate) fn await_lock(dir: &Path, signals: &SignalFd) -> io::Result<File> {
     }
 }
 
-/// Starts the keeper. Returns the line to it, and why it cannot trace this process, if it cannot. Call this
-/// while the process is still dumpable.
+/// Starts the supervisor process. Returns the socket connected to it and, if the supervisor cannot
+/// trace this process, the reason.
+///
+/// Call this before `harden` marks this process as not dumpable, because that prevents tracing.
 pub(crate) fn spawn_supervisor(
     options: &FencerOptions,
     fencer: Nonce,
@@ -96,7 +107,8 @@ pub(crate) fn spawn_supervisor(
         .args(options.with_stage(FencerStage::Trace).to_args())
         .stdin(OwnedFd::from(other))
         .spawn()?;
-    // Yama lets a child trace its parent only with this. Without Yama the call fails.
+    // The Yama security module lets a child trace its parent only with this explicit permission.
+    // The call fails on kernels without Yama, where it is not needed.
     let _ = set_ptracer(PTracer::ProcessID(rustix::process::Pid::from_child(&supervisor)));
     line.write_all(&wire::encode_line(&SupervisorHandshake {
         fencer,
@@ -108,8 +120,11 @@ pub(crate) fn spawn_supervisor(
     Ok((line, refusal))
 }
 
-/// Starts a thread that only sleeps. A traced thread stops at each SIGCONT until its tracer resumes it, and
-/// the loop must not depend on that. SIGKILL for one thread ends the whole process.
+/// Starts a thread that only sleeps, for the supervisor to trace, and returns its thread id.
+///
+/// A traced thread stops at every SIGCONT until its tracer resumes it, and the fencer's main loop
+/// must not depend on that. Tracing an idle thread is enough, because a SIGKILL for any thread
+/// kills the whole process.
 fn spawn_idle_thread() -> io::Result<i32> {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::Builder::new().name("traced".to_owned()).spawn(move || {
@@ -121,7 +136,8 @@ fn spawn_idle_thread() -> io::Result<i32> {
     receiver.recv().map_err(io::Error::other)
 }
 
-/// Reads one line of JSON. The peer must send nothing more before it has an answer.
+/// Reads and parses one line of JSON. The peer must send nothing more until it gets a reply,
+/// because any data buffered after the line is discarded.
 pub(super) fn read_json_line<T: DeserializeOwned>(line: &UnixStream) -> io::Result<T> {
     let mut text = String::new();
     let bounded = io::Read::take(line, wire::MAX_LINE_BYTES as u64);

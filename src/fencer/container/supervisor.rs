@@ -1,13 +1,17 @@
-//! The trace stage: the keeper inside a container (F1, F6).
+//! The supervisor process inside a container (the `trace_init_process` stage). It lets the kernel
+//! enforce the fencer deadline rule (F1), and it performs the kills for the verified process
+//! termination rule (F6).
 //!
-//! The kernel drops a SIGKILL for process 1 that comes from inside its namespace, but not the one of
-//! `PTRACE_O_EXITKILL`. So the keeper traces the init, and the keeper's end is the end of the container.
+//! The kernel ignores a SIGKILL sent to PID 1 from inside its own namespace, but it does deliver
+//! the SIGKILL caused by `PTRACE_O_EXITKILL`. The supervisor therefore traces the fencer's init
+//! process (PID 1), so that the whole container dies when the supervisor dies.
 //!
-//! The keeper also kills for the init. `kill(-1)` spares process 1 and the caller, which are exactly the two
-//! processes that must stay.
+//! The supervisor also kills the managed processes on behalf of the init process. `kill(-1)` spares
+//! PID 1 and the caller, which are exactly the two processes that must survive.
 //!
-//! The main thread is the tracer, and never touches a disk or standard output. The kernel ends the init when
-//! that thread exits, even if the log's thread hangs in a stalled disk.
+//! The main thread is the tracer, and it never accesses a disk or standard output. The kernel kills
+//! the init process as soon as that thread exits, even if the thread that copies the log is stuck
+//! on a stalled disk.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -25,13 +29,15 @@ use crate::privileges::{self, MemoryLockScope};
 use crate::supervisor::{KillTimer, TimerRequest};
 use crate::wire;
 
-/// Asks the keeper to kill all other processes. As an answer: there were some.
+/// A special request that makes the supervisor kill every process in the container except itself
+/// and PID 1. The supervisor replies with the same value if it found any process to kill.
 pub(crate) const KILL_ALL: TimerRequest = TimerRequest { sequence: u64::MAX, deadline_us: 1 };
-/// The other answer: there was no process, not even a zombie.
+/// The supervisor's reply to `KILL_ALL` if it found no process to kill, not even a zombie.
 pub(crate) const NO_PROCESSES_LEFT: TimerRequest =
     TimerRequest { sequence: u64::MAX, deadline_us: 0 };
 
-/// Serves the init until that closes the line.
+/// Runs the container's supervisor process: serves timer and kill requests from the init process
+/// until the init process closes the socket.
 pub(crate) fn run(options: &FencerOptions) -> io::Result<()> {
     if getppid().as_raw() != 1 || !start::is_namespace_empty() {
         return Err(io::Error::other(
@@ -50,7 +56,8 @@ pub(crate) fn run(options: &FencerOptions) -> io::Result<()> {
     options.log_file.as_deref().map(log::spawn_copy_thread).transpose()?;
     line.write_all(&wire::encode_line(&deadline.as_ref().err()))?;
     let mut bytes = [0; TimerRequest::ENCODED_BYTES];
-    // The order matters: the init asks for a later deadline right behind a kill.
+    // Requests must be handled in order. The init process extends the kernel deadline right after
+    // it requests a kill, and that extension is safe only once the kill has been carried out.
     while line.read_exact(&mut bytes).is_ok() {
         let mut request = TimerRequest::decode(bytes);
         if request == KILL_ALL {
@@ -66,7 +73,9 @@ pub(crate) fn run(options: &FencerOptions) -> io::Result<()> {
     Ok(())
 }
 
-/// A timer whose end is the end of the init, or why the kernel refuses one.
+/// Starts tracing the given thread of the init process, and returns a timer whose expiry kills the
+/// supervisor and therefore the init process too. If the kernel refuses the timer or the trace,
+/// returns a message for the operator.
 fn trace_init_process(thread: i32) -> Result<KillTimer, String> {
     let deadline =
         KillTimer::new().map_err(|error| format!("the kernel refuses a timer ({error})"))?;

@@ -1,4 +1,7 @@
-//! The init as process 1 of a container: its start, and its way out (ADR 0039).
+//! Startup and shutdown of the fencer's init process when it is PID 1 of a container (ADR 0039).
+//!
+//! When the container receives a stop signal, the fencer notifies the agent, which hands over the
+//! primary role and stops the server. If no agent is connected, the fencer stops the server itself.
 
 use std::io;
 
@@ -14,11 +17,13 @@ use crate::options::{FencerOptions, FencerStage};
 use crate::privileges;
 use crate::wire::{FencerEvent, StopMode};
 
-/// A container that stops waits so long for an agent that restarts. The rest of a lease is left for the
-/// shutdown.
+/// Microseconds that a stopping container waits for a restarting agent to reconnect before the
+/// fencer stops the server itself. The wait is short, so that the rest of the lease is available
+/// for a clean shutdown.
 const AGENT_RECONNECT_TIMEOUT_US: u64 = 1_000_000;
 
-/// Runs the fencer until the container was told to stop, and has neither a program nor an agent.
+/// Runs the fencer as PID 1 of a container. Returns once the container has received a stop signal,
+/// no program is running, and the agent has disconnected or requested the exit.
 pub(crate) fn run(options: &FencerOptions) -> Result<(), InitError> {
     let mut init = start_in_container(options, open_signal_fd()?)?;
     match &init.trace_failure {
@@ -37,10 +42,12 @@ pub(crate) fn run(options: &FencerOptions) -> Result<(), InitError> {
     if ended.is_ok() {
         std::thread::sleep(log::FINAL_FLUSH_DELAY);
     } else {
-        // Only the exit ends the program now, so the error's message must not wait for a reader.
+        // Now only the exit of this process can kill the server. Make stderr non-blocking, so that
+        // printing the error cannot delay that exit.
         let _ = rustix::io::ioctl_fionbio(io::stderr(), true);
     }
-    // The keeper exits when its line closes, and that would turn this exit into a kill.
+    // Keep the socket to the supervisor open. If it closed, the supervisor would exit, and the
+    // kernel would kill this process before it could exit with its own status.
     std::mem::forget(init);
     ended
 }
@@ -75,14 +82,18 @@ impl InitProcess<'_> {
         self.options.stage == FencerStage::Container
     }
 
-    /// The agent hands the role over and stops the program, so the fencer only tells it.
+    /// Handles a signal sent to the container. On the first stop signal, the fencer only notifies
+    /// the agent, because the agent is responsible for handing over the primary role and stopping
+    /// the server.
     pub(super) fn handle_container_signal(&mut self, signal: u32) {
         if start::is_stop_signal(signal) && !std::mem::replace(&mut self.has_stop_signal, true) {
             self.broadcast_event(&FencerEvent::ContainerStops);
         }
     }
 
-    /// Fails without a keeper. Stops the program in order if the container stops and no agent does that.
+    /// Performs the container-specific checks of the main loop. Fails if the supervisor process is
+    /// gone. Starts a fast shutdown of the server if the container is stopping and no agent has
+    /// been connected for `AGENT_RECONNECT_TIMEOUT_US`.
     pub(super) fn check_container(&mut self, now: ClockReading) -> Result<(), InitError> {
         if self.supervisor.socket_fd().is_none() {
             return Err(InitError::SupervisorGone);
@@ -97,7 +108,8 @@ impl InitProcess<'_> {
             .unattended_since
             .is_some_and(|at| now.boottime_us >= at.boottime_us + AGENT_RECONNECT_TIMEOUT_US)
         {
-            // The lease and the runtime's grace period bound this stop.
+            // No kill timeout is needed, because the lease deadline and the container runtime's
+            // grace period already limit this shutdown.
             let _ = self.stop_program(StopMode::Fast, u64::MAX, now);
         }
         Ok(())

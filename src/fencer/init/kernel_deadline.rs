@@ -1,9 +1,11 @@
-//! The deadline that the kernel holds behind the fencer's own (protocol.md A3): which one it should be,
-//! and which one the keeper has confirmed.
+//! Maintains the kernel's backup deadline, which kills the server shortly after the lease deadline
+//! if the fencer itself has stalled. This removes the need for the fencer liveness assumption (A3).
+//! The supervisor process owns the kernel timer; this module computes the required deadline and
+//! tracks which deadline the supervisor has confirmed.
 //!
-//! The init asks for a later deadline without waiting: until it is confirmed the earlier one
-//! stands, which is safe. It waits for a first deadline, or an earlier one: nothing may rely on
-//! these before they are confirmed.
+//! The fencer does not wait when it moves the deadline later, because until the confirmation
+//! arrives the earlier deadline stays in force, which is safe. It does wait when it sets a first
+//! deadline or an earlier one, because nothing may rely on such a deadline until it is confirmed.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -22,42 +24,57 @@ use crate::container::supervisor::{KILL_ALL, NO_PROCESSES_LEFT};
 use crate::supervisor::{NO_DEADLINE, TimerRequest};
 use crate::wire::KernelDeadline;
 
-/// Longest wait for a confirmation, which takes two turns of the scheduler. The init answers no
-/// agent meanwhile. Together with the start of a program this wait stays below every fence budget.
+/// Maximum time in microseconds to wait for the supervisor to confirm a kernel deadline, which
+/// normally takes two context switches. The fencer cannot reply to the agent meanwhile. This wait
+/// plus the wait for a program's start therefore stays below the agent's shortest reply timeout,
+/// the minimum fence budget.
 const CONFIRM_TIMEOUT_US: u64 = 50_000;
-/// The least fence budget that an agent may have; that of one that does not name it.
+/// The minimum fence budget (the time allowed for killing the server after a lease deadline), in
+/// microseconds. It is also the default for an agent that specifies no budget.
 const MIN_FENCE_BUDGET_US: u64 = 250_000;
 
-/// How far the kernel's deadline lies behind the fencer's.
+/// Computes how long after the lease deadline the kernel's backup deadline expires: half of the
+/// fence budget.
 ///
-/// Everything must have ended one fence budget after the fencer's deadline (protocol.md C1), and
-/// the budget is twice the slowest end (C6). So after half of it a fencer that works has ended
-/// everything, and the kernel still has the time that it needs.
+/// The early holder expiry rule (C1) requires all managed processes to have exited within one fence
+/// budget after the lease deadline. Under the lease timing budget rule (C6), that budget is twice
+/// the slowest kill. After half the budget, a working fencer has therefore killed everything, and
+/// if it has not, the kernel still has enough time to do so.
 #[derive(Clone, Copy, Debug)]
 struct KernelDeadlineMargin {
-    /// What the agent in command names.
+    /// The fence budget that the controlling agent specified, in microseconds.
     agent_budget_us: u64,
-    /// The deadline that was seen last, and the budget by which it was reckoned.
+    /// The most recent lease deadline, and the fence budget in microseconds that was applied to it.
     last_deadline_and_budget: (Option<ClockReading>, u64),
 }
 
 impl KernelDeadlineMargin {
-    /// A longer budget counts only from the next deadline on: the present one was set without it.
+    /// Returns the kernel deadline (CLOCK_BOOTTIME, in microseconds) for the lease deadline
+    /// `until`, or `None` if there is no lease deadline.
+    ///
+    /// A larger fence budget applies only from the next lease deadline on, because the agent
+    /// computed the current deadline with the smaller budget.
     fn kernel_deadline_for(&mut self, until: Option<ClockReading>) -> Option<u64> {
         let (last, budget_us) = self.last_deadline_and_budget;
         let budget_us =
             if last == until { budget_us.min(self.agent_budget_us) } else { self.agent_budget_us };
         self.last_deadline_and_budget = (until, budget_us);
-        // The two clocks of a deadline differ by less than C1 sets aside; this one counts a suspend.
+        // A lease deadline has values for two clocks, which differ by less than the margin of the
+        // early holder expiry rule (C1). Use CLOCK_BOOTTIME, because it keeps counting during a
+        // suspend.
         until.map(|until| until.boottime_us.saturating_add(budget_us / 2))
     }
 }
 
-/// The newest kill that the keeper of a container was asked for. At most one is under way, and a life ends
-/// only after its answer, so no kill can hit the next program.
+/// The state of the latest request for a container's supervisor process to kill all managed
+/// processes.
+///
+/// At most one request is outstanding, and the program counts as stopped only after the reply has
+/// arrived. A delayed kill therefore cannot hit the next program.
 #[derive(Clone, Copy, Debug)]
 enum KillRequestState {
-    /// The next one may be asked for from this instant of CLOCK_BOOTTIME on.
+    /// No request is outstanding. The next one may be sent at `at_us` (CLOCK_BOOTTIME, in
+    /// microseconds) or later.
     Due {
         at_us: u64,
     },
@@ -65,23 +82,29 @@ enum KillRequestState {
     FoundNone,
 }
 
-/// The line to the keeper, and what went over it.
+/// The fencer's connection to its supervisor process, with the kernel deadlines that have been
+/// requested and confirmed over it.
 pub(super) struct SupervisorLink {
-    /// `None`: no keeper holds a deadline for this process.
+    /// The socket to the supervisor process, or `None` if there is no supervisor or the connection
+    /// has been lost.
     socket: Option<UnixStream>,
     margin: KernelDeadlineMargin,
     desired_deadline_us: u64,
     last_requested: TimerRequest,
     last_confirmed: TimerRequest,
-    /// The latest deadline that may be in force, as some asks have no answer yet.
+    /// An upper bound on the deadline currently set in the kernel (CLOCK_BOOTTIME, in
+    /// microseconds). While requests are unconfirmed, any of them may be in force.
     max_possible_deadline_us: u64,
     kill_state: KillRequestState,
 }
 
 impl SupervisorLink {
-    /// Takes the line that the keeper left in the place of stdin, and makes the kernel end this
-    /// process with the keeper. Call this after the last change of rights: such a change would undo
-    /// it.
+    /// Takes over the socket that the supervisor process passed as stdin, and asks the kernel to
+    /// kill this process when the supervisor dies. If stdin is not a socket, there is no
+    /// supervisor.
+    ///
+    /// Call this after the last change of privileges, because such a change clears the parent-death
+    /// signal.
     pub(super) fn from_stdin() -> io::Result<Self> {
         let stdin = io::stdin();
         if FileType::from_raw_mode(fstat(&stdin)?.st_mode) != FileType::Socket {
@@ -91,9 +114,9 @@ impl SupervisorLink {
         rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
         supervisor.set_nonblocking(true)?;
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // A keeper that has ended before this sends no signal any more. Its pid does not show that:
-        // in here every parent is 0. The line does, because the kernel closes it before it sends
-        // the signal.
+        // If the supervisor died before the parent-death signal was set, that signal will never
+        // arrive. `getppid` cannot detect this, because it always returns 0 for PID 1 of a
+        // namespace. Check the socket instead: the kernel closes it before it sends the signal.
         let mut fds = [PollFd::new(&supervisor, PollFlags::OUT)];
         poll(&mut fds, Some(&clock::micros_to_timespec(0)))?;
         if fds[0].revents().intersects(PollFlags::HUP | PollFlags::ERR) {
@@ -102,14 +125,16 @@ impl SupervisorLink {
         Ok(Self::new(Some(supervisor)))
     }
 
-    /// With the line to a keeper that is the child of this process.
+    /// Wraps the socket to the supervisor process of a container, where the supervisor is a child
+    /// of this process.
     pub(super) fn for_container(supervisor: UnixStream) -> io::Result<Self> {
         supervisor.set_nonblocking(true)?;
         Ok(Self::new(Some(supervisor)))
     }
 
-    /// Has the keeper of a container kill every other process; `true` if it found none. Call it until then,
-    /// and reap in between.
+    /// Asks the container's supervisor process to kill all managed processes, without waiting for
+    /// the reply. Returns `true` once the supervisor has reported that none remains. Call this
+    /// repeatedly until then, and reap child processes between the calls.
     pub(super) fn kill_all(&mut self) -> bool {
         self.read_replies();
         match self.kill_state {
@@ -119,7 +144,9 @@ impl SupervisorLink {
             }
             KillRequestState::Due { at_us } if at_us <= clock::now().boottime_us => {
                 self.kill_state = KillRequestState::Asked;
-                // No later deadline may follow a kill that was not sent. The init exits instead.
+                // If the kill request cannot be sent, drop the connection, which makes the fencer
+                // exit. Otherwise the fencer could go on to extend the kernel deadline although
+                // nothing was killed.
                 self.socket.take_if(|supervisor| supervisor.write(&KILL_ALL.encode()).is_err());
             }
             KillRequestState::Asked if leaves_out(Mutant::SupervisorFindsNone) => return true,
@@ -146,18 +173,21 @@ impl SupervisorLink {
         }
     }
 
-    /// The fence budget of the agent in command.
+    /// Sets the fence budget (the time allowed for killing the server after a lease deadline) that
+    /// the controlling agent specified. `None` selects the minimum budget.
     pub(super) fn set_fence_budget(&mut self, budget_ms: Option<u64>) {
         let reported_us = budget_ms.map(|ms| ms.saturating_mul(1_000));
         self.margin.agent_budget_us = reported_us.unwrap_or(MIN_FENCE_BUDGET_US);
     }
 
-    /// The kernel's deadline behind that of a lease, on CLOCK_BOOTTIME in microseconds.
+    /// Returns the kernel deadline (CLOCK_BOOTTIME, in microseconds) that backs up the lease
+    /// deadline `until`, or `None` if there is no lease deadline.
     pub(super) fn kernel_deadline_for(&mut self, until: Option<ClockReading>) -> Option<u64> {
         self.margin.kernel_deadline_for(until)
     }
 
-    /// Asks for a deadline, or for none.
+    /// Asks the supervisor process to set the kernel deadline, or to clear it if `until_us` is
+    /// `None`. Does not wait for the confirmation.
     pub(super) fn request_deadline(&mut self, until_us: Option<u64>) {
         self.read_replies();
         self.desired_deadline_us = until_us.unwrap_or(NO_DEADLINE);
@@ -169,16 +199,18 @@ impl SupervisorLink {
             sequence: self.last_requested.sequence + 1,
             deadline_us: self.desired_deadline_us,
         };
-        // So few bytes are written whole or not at all. If the keeper is frozen, the line is full
-        // some day. The next turn of the loop then asks again.
+        // A message this small is written either completely or not at all. If the supervisor is
+        // frozen, the socket buffer eventually fills up and the write fails. The next iteration of
+        // the main loop then tries again.
         if supervisor.write(&request.encode()).is_ok() {
             self.last_requested = request;
             self.max_possible_deadline_us = self.max_possible_deadline_us.max(request.deadline_us);
         }
     }
 
-    /// Waits until the deadline in force is the one that is wanted, or an earlier one. `false`: it may
-    /// be a later one, or none.
+    /// Waits until the supervisor has confirmed a kernel deadline that is no later than the desired
+    /// one. Returns `false` on a timeout, in which case the kernel may have a later deadline or
+    /// none. Returns `true` immediately if there is no supervisor.
     pub(super) fn await_confirmation(&mut self) -> bool {
         let end_us = clock::now().boottime_us.saturating_add(CONFIRM_TIMEOUT_US);
         loop {
@@ -221,18 +253,20 @@ impl SupervisorLink {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // The keeper ends, and this process ends with it.
+                // The supervisor is exiting, which will also terminate this process.
                 _ => self.socket = None,
             }
         }
     }
 
-    /// What wakes the loop when something was confirmed.
+    /// Returns the socket to the supervisor process, which the main loop polls for replies. `None`
+    /// if no supervisor is connected.
     pub(super) fn socket_fd(&self) -> Option<BorrowedFd<'_>> {
         self.socket.as_ref().map(AsFd::as_fd)
     }
 
-    /// What an agent is told; `None` if no keeper holds a deadline.
+    /// Returns the state of the kernel deadline to report to the agent, or `None` if no supervisor
+    /// is connected.
     pub(super) fn deadline_status(&self) -> Option<KernelDeadline> {
         self.socket.as_ref().map(|_| KernelDeadline {
             until_us: Some(self.last_confirmed.deadline_us)

@@ -1,10 +1,15 @@
-//! One life of what the fencer runs: from its start, through stop, deadline or exit, to the receipt.
-//! What may happen next is decided here, by time and by processes that ended.
+//! The state machine for one run of the managed program, from its start until the stop record is on
+//! disk. Stop requests, timeouts, the lease deadline and process exits drive the transitions.
 //!
 //! ```text
-//!  (nothing) -start-> Running -stop-> Stopping -its time is over, or exit-> Killing -all is gone->
-//!      ^                 '------------- deadline, or exit -------------------^   |
-//!      '-- told <- receipt on disk <- Ended <------------------------------------'
+//!  (idle) --start--> Running --stop request--> Stopping
+//!     ^                 |                         |
+//!     |                 | deadline or exit        | timeout, deadline or exit
+//!     |                 v                         |
+//!     |              Killing <--------------------'
+//!     |                 | no process remains
+//!     |                 v
+//!     '-------------- Ended    (write the stop record, then notify the agent)
 //! ```
 
 use nix::unistd::Pid;
@@ -14,22 +19,27 @@ use super::{InitError, InitProcess};
 use crate::receipt::{self, ProgramExit, StopRecord, TerminationProof, TerminationReason};
 use crate::wire::{Containment, FencerEvent, FencerMessage};
 
-/// A process that is still there this long after the first kill cannot be killed from here (another
-/// user's set-uid program). The init then ends itself, and the kernel ends the namespace.
+/// Microseconds after the first SIGKILL at which a surviving process is considered unkillable, such
+/// as a setuid program of another user. The fencer then exits, so that the kernel kills everything
+/// in its PID namespace.
 const KILL_TIMEOUT_US: u64 = 2_000_000;
-/// Includes the time for the receipt of that. If the init is frozen in the middle of killing, the
-/// kernel ends the namespace after this time.
+/// The kernel's backup deadline while the fencer is killing processes, in microseconds after
+/// killing began. It allows for `KILL_TIMEOUT_US` plus the time to write the stop record. If the
+/// fencer freezes during the kill, the kernel destroys the namespace after this time.
 pub(super) const KERNEL_KILL_TIMEOUT_US: u64 = KILL_TIMEOUT_US + 1_000_000;
-/// Pause before a receipt that could not be written is tried again.
+/// Microseconds to wait before retrying a failed write of the stop record.
 const WRITE_RETRY_INTERVAL_US: u64 = 500_000;
 
-/// Everything that runs, from its start to the receipt.
+/// One run of the managed program and its child processes, from the start until the stop record is
+/// on disk.
 pub(super) struct ProgramRun {
-    /// The program; `None` when a deadline fired over nothing.
+    /// The program's main process, or `None` if the lease deadline expired while no program was
+    /// running.
     pub(super) program: Option<MainProcess>,
     pub(super) state: ProgramRunState,
     pub(super) exit: Option<ProgramExit>,
-    /// Every process was sent SIGKILL: none of them acknowledges anything any more.
+    /// True once SIGKILL has been sent to every managed process (in a container, requested from the
+    /// supervisor). A killed process can no longer acknowledge commits.
     pub(super) is_kill_sent: bool,
 }
 
@@ -41,7 +51,8 @@ pub(super) struct MainProcess {
 
 pub(super) enum ProgramRunState {
     Running,
-    /// Asked to stop; everything is killed at `kill_at_us` of CLOCK_BOOTTIME.
+    /// A stop was requested. Any processes that remain at `kill_at_us` (CLOCK_BOOTTIME, in
+    /// microseconds) are killed.
     Stopping {
         reason: TerminationReason,
         kill_at_us: u64,
@@ -50,7 +61,8 @@ pub(super) enum ProgramRunState {
         reason: TerminationReason,
         since: ClockReading,
     },
-    /// No process is left. The receipt is to be written, again after `again_at_us`.
+    /// All processes have exited, but the stop record is not on disk yet. The next attempt to write
+    /// it is due at `retry_at_us` (CLOCK_BOOTTIME, in microseconds).
     Ended {
         receipt: Box<StopRecord>,
         retry_at_us: u64,
@@ -59,9 +71,11 @@ pub(super) enum ProgramRunState {
 }
 
 impl InitProcess<'_> {
-    /// F1: the deadline, checked before anything else is done.
+    /// Starts killing all managed processes if the lease deadline has passed, as the fencer
+    /// deadline rule (F1) requires. The main loop calls this before any other work.
     pub(super) fn check_deadline(&mut self, now: ClockReading) {
-        // A receipt that is about to be written says how this life ended; the deadline comes after.
+        // If all processes have already exited, the pending stop record has the real reason for the
+        // stop, and a deadline that passes afterwards must not replace that reason.
         let ended = matches!(
             &self.current_run,
             Some(ProgramRun { state: ProgramRunState::Ended { .. }, .. })
@@ -70,7 +84,7 @@ impl InitProcess<'_> {
             return;
         }
         self.lease.mark_expired();
-        // The first blow before anything else, telling included.
+        // Send SIGKILL before doing anything else, including notifying the agent.
         self.kill_all_processes();
         let run = self.current_run.get_or_insert(ProgramRun {
             program: None,
@@ -89,7 +103,8 @@ impl InitProcess<'_> {
         });
     }
 
-    /// Kills every process once; `true` if there was none.
+    /// Sends one round of SIGKILL to all managed processes. Returns `true` if no process was left
+    /// to kill.
     fn kill_all_processes(&mut self) -> bool {
         let is_container = self.is_container();
         let Some(run) = &mut self.current_run else { return true };
@@ -99,7 +114,8 @@ impl InitProcess<'_> {
         none_left
     }
 
-    /// Everything that follows from time and from processes that ended.
+    /// Checks the lease deadline, reaps exited processes, and performs the next step in stopping
+    /// the program, if one is due.
     pub(super) fn advance_lifecycle(&mut self, now: ClockReading) -> Result<(), InitError> {
         self.check_deadline(now);
         self.reap(now);
@@ -113,8 +129,10 @@ impl InitProcess<'_> {
             }
             ProgramRunState::Killing { reason, since } => {
                 let (reason, since) = (*reason, *since);
-                // F6: there was no process to kill, and then no child to wait for. In a container the
-                // keeper stays a child, and its kill would have found any other, dead or alive.
+                // The verified process termination rule (F6) requires two checks: the kill found no
+                // process, and no child remains to be reaped. A container needs only the first,
+                // because the supervisor always remains as a child, and its kill would have found
+                // any other process, even a zombie.
                 if self.kill_all_processes() && (self.reap(now) || self.is_container()) {
                     let proof = match self.processes.protection() {
                         Containment::Namespace => TerminationProof::Namespace,
@@ -134,7 +152,8 @@ impl InitProcess<'_> {
         Ok(())
     }
 
-    /// Reaps; `true` if no child is left.
+    /// Reaps all exited child processes and handles the exit of the main process. Returns `true` if
+    /// no child remains.
     fn reap(&mut self, now: ClockReading) -> bool {
         let reaped = self.processes.reap();
         for (pid, exit) in &reaped.exits {
@@ -199,8 +218,12 @@ impl InitProcess<'_> {
         }
     }
 
-    /// F3: first the disk, then the word. A disk that is full is tried for ever; until it takes
-    /// the receipt nothing is told and nothing starts.
+    /// Writes the stop record to disk and only then notifies the agent, as the durable fencer
+    /// record rule (F3) requires. Otherwise the agent could act on a stop of which no record
+    /// survives a crash.
+    ///
+    /// A failed write, for example on a full disk, is retried indefinitely. Until it succeeds, the
+    /// stop record is not reported and no program can start.
     fn write_stop_record(&mut self, now: ClockReading) {
         let Some(ProgramRun {
             state: ProgramRunState::Ended { receipt, retry_at_us, error }, ..
@@ -219,8 +242,9 @@ impl InitProcess<'_> {
         self.broadcast_event(&FencerEvent::Stopped { receipt });
     }
 
-    /// A process cannot be killed from here. In a namespace the kernel kills it when this process
-    /// ends. Without a namespace nothing better is known than to go on trying.
+    /// Handles a process that has survived SIGKILL for too long. With a PID namespace, this returns
+    /// an error so that the fencer exits and the kernel kills the process. Without a namespace, the
+    /// fencer can only keep trying.
     fn handle_kill_timeout(
         &mut self,
         reason: TerminationReason,
@@ -230,8 +254,9 @@ impl InitProcess<'_> {
         if *self.processes.protection() != Containment::Namespace {
             return Ok(());
         }
-        // The keeper of a container may be frozen, and have killed nothing. So no disk may hold up this
-        // end, and the next fencer writes the receipt.
+        // In a container, the supervisor may be frozen and may not have killed anything yet. A slow
+        // disk must not delay the exit in that case, so the next fencer writes the stop record
+        // instead.
         if !self.is_container() {
             let receipt = self.build_stop_record(reason, since, TerminationProof::EndOfInit, now);
             let _ = receipt::write(&self.options.state_dir, &receipt);

@@ -1,8 +1,12 @@
-//! The init: the fencer proper. One thread, one loop: deadlines first, then processes, then peers.
+//! The fencer's main process, called the init process because it normally runs as PID 1 of its own
+//! PID namespace. It starts the database server and kills it when the lease expires. A
+//! single-threaded loop first checks the deadline, then handles child processes, and then serves
+//! the agent's connections.
 //!
-//! It never waits for a peer or for a lock. For a program it waits only until the exec has worked,
-//! and for the keeper until a deadline is confirmed, both for a small part of a second. It waits
-//! for a disk only to write a receipt, and then no process is left that it could have to kill.
+//! The loop avoids blocking, so that it cannot miss a deadline. It never waits for a client or a
+//! lock. It waits a fraction of a second at most for a program's `exec` to succeed, or for the
+//! supervisor process to confirm a kernel deadline. It waits for the disk only to write a stop
+//! record, when no process is left that it might have to kill.
 
 pub(crate) mod container;
 mod kernel_deadline;
@@ -36,38 +40,43 @@ use crate::watchdog::Watchdog;
 use crate::wire::{AgentId, Containment};
 use crate::{clock, disk, privileges};
 
-/// The name of the process.
+/// The process name that tools such as `ps` show for the fencer.
 const PROCESS_NAME: &std::ffi::CStr = c"regent-fencer";
-/// Longest sleep. poll counts CLOCK_MONOTONIC, which may be slewed against the raw clock by 500 ppm:
-/// looking again this often keeps that below a millisecond.
+/// Maximum time in microseconds that the main loop sleeps. The timeout of `poll` uses
+/// CLOCK_MONOTONIC, which can be slewed by 500 ppm relative to CLOCK_MONOTONIC_RAW. Waking at least
+/// this often keeps the resulting error below one millisecond.
 const MAX_SLEEP_US: u64 = 1_000_000;
-/// Pause between two rounds of killing: the dying need the processor to die.
+/// Microseconds to sleep between rounds of SIGKILL, so that the killed processes get CPU time to
+/// exit.
 const KILL_RETRY_INTERVAL_US: u64 = 1_000;
-/// Why the init could not begin, or ended.
+/// The reason why the fencer's init process failed to start or had to exit.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     /// A system call failed.
     #[error("{step}")]
     Step {
-        /// What was being done.
+        /// Short description of the step that failed.
         step: &'static str,
-        /// Why it failed.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Another fencer lives on this state directory.
+    /// Another fencer is already running with this state directory.
     #[error("Regent's watchdog process (the fencer) is already running with this state directory")]
     AlreadyRunning,
-    /// The last receipt says nothing, so it is not known what ran before.
+    /// The last stop record is unreadable or damaged, so the fencer cannot know how the previous
+    /// server stopped.
     #[error(
         "the record of the last server stop (the file `receipt` in the state directory) is \
          unreadable or damaged"
     )]
     Receipt(#[from] StopRecordError),
-    /// A process could not be killed. The kernel ends it when this process ends.
+    /// A managed process could not be killed in time. The init process exits, so that the kernel
+    /// kills everything in the PID namespace.
     #[error("a process could not be killed")]
     Unkillable,
-    /// The fencer of a container cannot kill without its keeper, except by its own end.
+    /// The supervisor process in the container has exited or is not responding. Without it, the
+    /// fencer can kill the managed processes only by exiting itself.
     #[error(
         "the helper process that enforces the deadline of Regent's watchdog process (the fencer) \
          has exited or is not responding"
@@ -75,6 +84,7 @@ pub enum InitError {
     SupervisorGone,
 }
 
+/// The state of the fencer's main loop: the lease, the managed program and the agent's connections.
 struct InitProcess<'a> {
     options: &'a FencerOptions,
     boot_id: String,
@@ -87,11 +97,14 @@ struct InitProcess<'a> {
     last_stop_record: Option<StopRecord>,
     watchdog: Option<Watchdog>,
     should_quit: bool,
-    /// It got SIGTERM, and no agent has come since. In a container no agent takes that back.
+    /// True if the fencer has received SIGTERM (in a container, any stop signal). On a host, the
+    /// flag is cleared when a new agent connects. In a container, it is never cleared.
     has_stop_signal: bool,
-    /// Since when the program of a container that stops has had no agent.
+    /// The time since which a stopping container has had a running program but no connected agent.
+    /// `None` in any other situation.
     unattended_since: Option<ClockReading>,
-    /// Why the keeper of a container holds no deadline.
+    /// In a container, the reason why the supervisor process cannot trace the fencer, and therefore
+    /// cannot enforce a kernel deadline. `None` if tracing works, and always on a host.
     trace_failure: Option<String>,
     signals: SignalFd,
     timer: OwnedFd,
@@ -99,7 +112,8 @@ struct InitProcess<'a> {
     _lock: File,
 }
 
-/// Runs the fencer until it is told to quit, or has got SIGTERM and has neither a program nor an agent.
+/// Runs the fencer's init process on a host. Returns once no program is running and either an agent
+/// has requested the exit, or SIGTERM has arrived and no agent is connected.
 pub(crate) fn run(options: &FencerOptions) -> Result<(), InitError> {
     let begun = InitProcess::start_on_host(options);
     match &begun {
@@ -128,7 +142,8 @@ impl<'a> InitProcess<'a> {
         let before =
             disk::read_init_record(&options.state_dir).map_err(step("record of the last init"))?;
         if before.is_some_and(|record| record.is_process_alive().unwrap_or(true)) {
-            // Its lock is free already, but its namespace has not ended yet.
+            // The previous fencer has released its lock, but processes in its PID namespace may
+            // still be running.
             return Err(InitError::AlreadyRunning);
         }
         let own = processes::own_stat().map_err(step("own pid"))?;
@@ -151,7 +166,8 @@ impl<'a> InitProcess<'a> {
         Ok((init, own.pid))
     }
 
-    /// The last step of a start: an open watchdog must be fed.
+    /// Opens the watchdog device, if one is configured. This must be the last step of startup,
+    /// because opening the device starts its countdown and only the main loop feeds it.
     fn open_watchdog(&mut self) -> Result<(), InitError> {
         let opened = self.options.watchdog.as_ref().map(Watchdog::open).transpose();
         self.watchdog = opened.map_err(|source| InitError::Step { step: "watchdog", source })?;
@@ -202,13 +218,16 @@ impl<'a> InitProcess<'a> {
 
     fn run_main_loop(&mut self) -> Result<(), InitError> {
         loop {
-            // Twice, so that what the first round ended is proven and written without a sleep.
+            // Advance twice, so that when the first call finds that all processes have exited, the
+            // second writes the stop record without sleeping in between.
             self.advance_lifecycle(clock::now())?;
             self.advance_lifecycle(clock::now())?;
             if self.is_container() {
                 self.check_container(clock::now())?;
             }
-            // At a shutdown of the host, systemd waits for each process that it has signalled.
+            // Exit after SIGTERM once no agent is connected and no program is running. Otherwise
+            // the fencer would delay a host shutdown, because systemd waits for every process that
+            // it has signalled.
             let is_left = self.has_stop_signal && self.peers.connections.is_empty();
             if (self.should_quit || is_left) && self.current_run.is_none() {
                 for peer in &mut self.peers.connections {
@@ -227,15 +246,20 @@ impl<'a> InitProcess<'a> {
                 }
                 self.has_stop_signal |= signal.ssi_signo == Signal::SIGTERM as u32;
             }
-            // Before anything a peer asks: a renewal that was read late revives nothing.
+            // Check the deadline before reading any request, so that a renewal which is read too
+            // late cannot revive an expired lease.
             self.check_deadline(clock::now());
             self.peers.accept();
             self.serve_peers();
         }
     }
 
-    /// Sleeps until something can have happened. The timer counts a suspend, poll's timeout is for
-    /// the raw clock and everything else.
+    /// Feeds the watchdog, updates the kernel's backup deadline, and sleeps until a signal, a
+    /// socket or a timeout needs attention.
+    ///
+    /// The timerfd tracks the lease deadline on CLOCK_BOOTTIME, which keeps counting during a
+    /// suspend. The timeout of `poll` covers the deadline on CLOCK_MONOTONIC_RAW and all other
+    /// timeouts.
     fn wait_for_events(&mut self) {
         let now = clock::now();
         let mut wait_us = self.sleep_duration_us(now);
@@ -265,17 +289,21 @@ impl<'a> InitProcess<'a> {
             flags.set(PollFlags::OUT, peer.has_pending_output());
             fds.push(PollFd::from_borrowed_fd(peer.stream.as_fd(), flags));
         }
-        // EINTR cannot be, signals are blocked; of any other error the next round knows more.
+        // The result can be ignored. EINTR cannot occur because all signals are blocked, and after
+        // any other error the next iteration checks everything again.
         let _ = poll(&mut fds, Some(&clock::micros_to_timespec(wait_us)));
     }
 
-    /// When the kernel is to end everything, on CLOCK_BOOTTIME in microseconds, should this process not.
+    /// Returns the time (CLOCK_BOOTTIME, in microseconds) at which the kernel should kill all
+    /// managed processes if the fencer has not done so. `None` means that no kernel deadline is
+    /// needed.
     fn kernel_deadline_us(&mut self) -> Option<u64> {
         let run = self.current_run.as_ref()?;
         match &run.state {
             ProgramRunState::Ended { .. } => None,
-            // All have their SIGKILL: what is left is the kernel's work, and the receipt. The keeper of a
-            // container sends it before it reads this deadline.
+            // Every process has been sent SIGKILL, so it is safe to allow extra time for the
+            // processes to exit and for the stop record to be written. In a container, the
+            // supervisor sends the SIGKILL before it reads this later deadline.
             ProgramRunState::Killing { since, .. } if run.is_kill_sent => {
                 Some(since.boottime_us.saturating_add(KERNEL_KILL_TIMEOUT_US))
             }
@@ -302,8 +330,9 @@ impl<'a> InitProcess<'a> {
     }
 }
 
-/// Signals are read, not obeyed: a terminal that hangs up or a unit that is stopped must not take the fencer
-/// away from what it fences.
+/// Blocks all signals and returns a signalfd from which the main loop reads them. Otherwise a
+/// terminal hangup or the stop of a systemd unit could kill the fencer while it is responsible for
+/// a running server.
 fn open_signal_fd() -> Result<SignalFd, InitError> {
     let step = |step| move |error: nix::Error| InitError::Step { step, source: error.into() };
     SigSet::all().thread_block().map_err(step("signal mask"))?;

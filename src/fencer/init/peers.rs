@@ -1,5 +1,6 @@
-//! The connections of the init: a listening Unix socket, and per connection one buffer each way, all
-//! without ever waiting. Bytes in here are whatever a peer sent.
+//! The fencer's listening Unix socket and its client connections. Each connection has a read buffer
+//! and a write buffer, and all I/O is non-blocking, so that a slow client cannot delay the lease
+//! deadline. The received bytes are untrusted and are not parsed here.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -10,18 +11,21 @@ use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 use crate::wire::{self, AgentId, FencerMessage, FencerRefusal, FencerReply, MAX_LINE_BYTES};
 
-/// Connections at a time. An agent has two; the rest is room for its predecessor's and strangers'.
+/// Maximum number of simultaneous connections. An agent uses two; the rest allow for connections
+/// from a previous agent or from other clients.
 const MAX_PEERS: usize = 16;
-/// Bytes waiting for a peer that does not read; more ends the connection.
+/// Maximum number of bytes to buffer for a client that is not reading. The connection is closed if
+/// this limit is exceeded.
 const MAX_UNSENT_BYTES: usize = 1024 * 1024;
-/// Requests taken from one connection before the loop turns to its deadlines again.
+/// Maximum number of requests to take from one connection in one iteration of the main loop, so
+/// that a busy client cannot delay deadline handling.
 const MAX_REQUESTS_PER_ITERATION: usize = 16;
 
 pub(super) struct AgentConnection {
     pub(super) stream: UnixStream,
     pub(super) agent: Option<AgentId>,
     pub(super) is_subscribed: bool,
-    /// Ends as soon as what it was told is sent.
+    /// True if the connection should be closed as soon as its pending output has been sent.
     is_closing: bool,
     is_disconnected: bool,
     read_buffer: Vec<u8>,
@@ -31,12 +35,14 @@ pub(super) struct AgentConnection {
 pub(super) struct AgentConnections {
     pub(super) listener: UnixListener,
     pub(super) connections: Vec<AgentConnection>,
-    /// Whether peers from inside the namespace can be told, and are turned away.
+    /// True if connections from processes inside the fencer's PID namespace are rejected. Such
+    /// processes can be recognized only if the fencer has a namespace of its own.
     rejects_namespace_clients: bool,
 }
 
 impl AgentConnections {
-    /// Listens on `path`, which the caller's lock makes this process's own.
+    /// Listens on the Unix socket at `path`, replacing any stale socket file. The caller must hold
+    /// the lock on the state directory, which guarantees that no other fencer uses the path.
     pub(super) fn bind(path: &Path, rejects_namespace_clients: bool) -> io::Result<Self> {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -49,14 +55,16 @@ impl AgentConnections {
     }
 
     pub(super) fn accept(&mut self) {
-        // A bounded number, for the same reason as with lines.
+        // Accept a limited number of connections per iteration, so that a flood of connections
+        // cannot delay deadline handling.
         for _ in 0..MAX_PEERS {
             let Ok((stream, _)) = self.listener.accept() else { return };
             if !self.is_authorized(&stream) || stream.set_nonblocking(true).is_err() {
                 continue;
             }
             if self.connections.len() >= MAX_PEERS {
-                // A peer that never said hello goes first; else the oldest one.
+                // The limit is reached. Evict a connection that has not sent `Request::Hello`, or
+                // the oldest connection if there is none.
                 let at = self.connections.iter().position(|p| p.agent.is_none()).unwrap_or(0);
                 self.connections.remove(at);
             }
@@ -72,16 +80,19 @@ impl AgentConnections {
         }
     }
 
-    /// Whether this peer may connect: it has the same user or is root, and is not inside the
-    /// namespace. A fenced program must not move its own deadline. A process outside the namespace
-    /// has no pid in it, which the kernel shows as zero.
+    /// True if the connecting process runs as root or as the fencer's user, and is outside the
+    /// fencer's PID namespace (if there is one). Otherwise the managed server could connect and
+    /// extend its own deadline.
+    ///
+    /// The kernel reports a PID of zero for a peer outside the namespace.
     fn is_authorized(&self, stream: &UnixStream) -> bool {
         let Ok(peer) = getsockopt(stream, PeerCredentials) else { return false };
         let same = peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw();
         same && !(self.rejects_namespace_clients && peer.pid() != 0)
     }
 
-    /// Forgets peers that are gone, and refused peers once the reason has been sent to them.
+    /// Removes connections that are disconnected, and refused connections whose refusal message has
+    /// been sent.
     pub(super) fn remove_closed(&mut self) {
         self.connections
             .retain(|p| !(p.is_disconnected || p.is_closing && p.write_buffer.is_empty()));
@@ -113,13 +124,15 @@ impl AgentConnection {
         }
     }
 
-    /// Says why, and ends.
+    /// Sends `refusal` to the client, and marks the connection to be closed once the message is
+    /// sent.
     pub(super) fn refuse_and_close(&mut self, refusal: FencerRefusal) {
         self.send(&FencerMessage::Reply(FencerReply::Refused(refusal)));
         self.is_closing = true;
     }
 
-    /// Reads what is there and gives the whole lines of it; at most [`MAX_LINES_A_ROUND`].
+    /// Reads the available data without blocking, and returns up to `MAX_REQUESTS_PER_ITERATION`
+    /// complete lines. A client that sends an overlong line is refused and disconnected.
     pub(super) fn read_lines(&mut self) -> Vec<Vec<u8>> {
         let mut chunk = [0; 16 * 1024];
         while self.read_buffer.len() <= MAX_LINE_BYTES && !self.is_disconnected && !self.is_closing
@@ -148,7 +161,8 @@ impl AgentConnection {
         lines
     }
 
-    /// Whole lines are waiting that [`Peer::lines`] did not give yet.
+    /// True if the connection is open and its buffer has complete lines that
+    /// `AgentConnection::read_lines` has not returned yet.
     pub(super) fn has_buffered_lines(&self) -> bool {
         !self.is_closing && !self.is_disconnected && self.read_buffer.contains(&b'\n')
     }

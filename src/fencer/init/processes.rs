@@ -1,4 +1,8 @@
-//! What the init does to processes: start one, reap all, kill all, and know when none is left.
+//! Process management for the fencer's init process: starting the managed program, reaping exited
+//! children, killing all managed processes, and detecting that none remains.
+//!
+//! In a dedicated PID namespace, `kill(-1)` reaches exactly the managed processes. Without one, the
+//! fencer has to search `/proc` for its descendants, which is less reliable.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -19,32 +23,41 @@ use crate::privileges;
 use crate::receipt::ProgramExit;
 use crate::wire::{Containment, StartCommand};
 
-/// Longest time the init waits to hear that the exec worked; an exec takes a few milliseconds. The
-/// init answers no agent meanwhile, so this stays below every fence budget. Later failures are seen
+/// Maximum time in microseconds to wait for the result of the program's `exec`, which normally
+/// takes a few milliseconds. The fencer cannot reply to the agent meanwhile, so this stays below
+/// the agent's shortest reply timeout, the minimum fence budget. A failure after this time appears
 /// as an exit with code 127 or 1.
 const EXEC_TIMEOUT_US: u64 = 150_000;
 
-/// The right to kill everything, with the check that "everything" is this fencer's own.
+/// Starts, reaps and kills the processes that the fencer manages. A value is created only after a
+/// check that killing all processes cannot affect any process that this fencer did not start.
 #[derive(Clone, Debug)]
 pub(super) struct ManagedProcesses {
     protection: Containment,
-    /// What the program gets back of what the fencer changed for itself.
+    /// The fencer's original `oom_score_adj`, which is restored for the managed program so that it
+    /// does not inherit the fencer's exemption from the OOM killer. `None` if the value could not
+    /// be read.
     oom_score_adj: Option<String>,
 }
 
-/// What one round of reaping found.
+/// The result of reaping all child processes that have exited so far.
 #[derive(Debug, Default)]
 pub(super) struct ReapedChildren {
     pub(super) exits: Vec<(Pid, ProgramExit)>,
-    /// No child is left, dead or alive.
+    /// True if no child process remains, not even a zombie.
     pub(super) no_children_left: bool,
 }
 
 impl ManagedProcesses {
-    /// Finds out whether this process is pid 1 of a PID namespace that is its own and still empty.
-    /// `kill(-1)` anywhere else would end the machine, so three things must hold at once.
+    /// Determines how the fencer can safely kill all managed processes.
     ///
-    /// Hardens this process too, so that what it starts can be given back what it had before.
+    /// `kill(-1)` is used only if this process is PID 1, its PID namespace is nested inside the one
+    /// that `/proc` shows, and the namespace is otherwise empty. Anywhere else, that call could
+    /// kill every process on the machine. If a check fails or `weak` gives a reason, the fencer
+    /// searches for its descendants instead.
+    ///
+    /// This also hardens the process, and saves the previous `oom_score_adj` for the managed
+    /// program.
     pub(super) fn new(weak: Option<&str>) -> io::Result<Self> {
         let reason = match weak {
             Some(reason) => Some(reason.to_owned()),
@@ -55,17 +68,17 @@ impl ManagedProcesses {
             Some(reason) => {
                 let own = nix::unistd::getpid().as_raw();
                 if own == 1 || disk::read_proc_stat("self")?.pid != own {
-                    // Descendants are found in /proc, and killed by their numbers there. As pid 1,
-                    // or with a /proc of another namespace, those numbers would be of other
-                    // processes.
+                    // Without a namespace, the fencer finds its descendants in `/proc` and kills
+                    // them by PID. If the fencer is PID 1, or `/proc` belongs to another PID
+                    // namespace, those PIDs could refer to unrelated processes.
                     return Err(io::Error::other(format!(
                         "{reason}, and the fencer cannot safely \
                         kill processes by PID, because it is PID 1 or /proc belongs to another PID \
                         namespace"
                     )));
                 }
-                // Orphans of the program then become children of this process, so that they can be
-                // found, and their end be waited for.
+                // Become a subreaper, so that the program's orphans are reparented to this process,
+                // where they can be found, killed and reaped.
                 rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
                 Containment::Weak { reason }
             }
@@ -76,7 +89,9 @@ impl ManagedProcesses {
         })
     }
 
-    /// For process 1 of a container that was found empty. Hardens this process too.
+    /// Sets up process management for a fencer that is PID 1 of a container. The caller must have
+    /// checked that the container has no unrelated processes. This also hardens the process (see
+    /// `harden_process`).
     pub(super) fn for_container() -> Self {
         Self {
             protection: Containment::Namespace,
@@ -88,7 +103,9 @@ impl ManagedProcesses {
         &self.protection
     }
 
-    /// Starts the program through the exec stage. Gives its pid as seen in here.
+    /// Starts the managed program through the exec stage, and returns its PID inside the fencer's
+    /// PID namespace. Waits for the result of the `exec` for at most `EXEC_TIMEOUT_US` or `left_us`
+    /// (the time until the lease deadline), whichever is shorter.
     pub(super) fn spawn(
         &self,
         options: &FencerOptions,
@@ -110,7 +127,8 @@ impl ManagedProcesses {
             .map_err(|e| format!("fork: {e}"))?;
         let pid = Pid::from_raw(i32::try_from(child.id()).map_err(|e| e.to_string())?);
         let mut stdin = child.stdin.take().expect("it was asked for");
-        // Fits the pipe, so it does not block; see MAX_LINE_BYTES.
+        // This write cannot block, because `MAX_LINE_BYTES` keeps a start command smaller than the
+        // pipe's capacity.
         let handover = ExecRequest { command, oom_score_adj: self.oom_score_adj.clone() };
         let written = stdin.write_all(&crate::wire::encode_line(&handover));
         drop(stdin);
@@ -121,7 +139,8 @@ impl ManagedProcesses {
             return Ok(pid);
         }
         let mut why = String::new();
-        // One small write or the end of the file: both are there now.
+        // This read does not block: `poll` has reported either a short error message or end of
+        // file, which means that the `exec` succeeded.
         let mut bytes = [0; 512];
         if let Ok(count) = stdout.read(&mut bytes) {
             why.push_str(String::from_utf8_lossy(&bytes[..count]).trim());
@@ -133,7 +152,7 @@ impl ManagedProcesses {
         }
     }
 
-    /// Reaps whatever ended, orphans too, without waiting.
+    /// Reaps every child process that has exited, including adopted orphans, without blocking.
     pub(super) fn reap(&self) -> ReapedChildren {
         let mut reaped = ReapedChildren::default();
         loop {
@@ -154,10 +173,12 @@ impl ManagedProcesses {
         }
     }
 
-    /// Kills every process once; `true` if there was none. Call it until then, and reap in between.
+    /// Sends one round of SIGKILL to all managed processes. Returns `true` if no process was left
+    /// to kill. Call this repeatedly until then, and reap child processes between the calls.
     pub(super) fn kill_all(&self) -> bool {
         match self.protection {
-            // To the kernel, -1 means all processes in the caller's namespace but the caller.
+            // A PID of -1 sends the signal to every process in the caller's PID namespace except
+            // the caller.
             Containment::Namespace => kill(Pid::from_raw(-1), Signal::SIGKILL) == Err(Errno::ESRCH),
             Containment::Weak { .. } => {
                 let found = descendants::kill_descendants_once(nix::unistd::getpid().as_raw());
@@ -167,13 +188,15 @@ impl ManagedProcesses {
     }
 }
 
-/// Why this is not the fresh namespace of its own that a fencer needs; `None` if it is.
+/// Checks that this process is PID 1 of a new, otherwise empty PID namespace. Returns the reason if
+/// it is not, or `None` if it is.
 fn find_namespace_problem() -> io::Result<Option<String>> {
     if nix::unistd::getpid().as_raw() != 1 {
         return Ok(Some("not pid 1".into()));
     }
-    // Read through the host's /proc: one pid for each namespace from the host's down to this one. A
-    // single one means that this is the init of the machine or of a container.
+    // `/proc` is still the host's, so `NSpid` lists one PID for each namespace from the host's down
+    // to this one. A single entry means that this process is the init of the machine or of a
+    // container, not of a namespace created for the fencer.
     let status = std::fs::read_to_string("/proc/self/status")?;
     let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
     let pids: Vec<&str> = pids.split_whitespace().collect();
@@ -186,7 +209,7 @@ fn find_namespace_problem() -> io::Result<Option<String>> {
     }
 }
 
-/// The host's pid of this process, and its start.
+/// Returns the host PID and the start time of this process, read from `/proc`.
 pub(super) fn own_stat() -> io::Result<disk::ProcStat> {
     disk::read_proc_stat("self")
 }

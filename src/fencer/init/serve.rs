@@ -1,4 +1,8 @@
-//! What the init does with each request. Nothing here waits, but a start for its exec.
+//! Handles the agent's requests in the fencer's main loop. The lease deadline is checked before and
+//! after each command, so that a late renewal cannot revive an expired lease.
+//!
+//! The handlers do not block, except for short, bounded waits for a program's `exec` and for the
+//! supervisor process to confirm a kernel deadline.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -50,19 +54,25 @@ impl InitProcess<'_> {
             return;
         }
         let now = clock::now();
-        // Lines that came in one round were read at once, but are handled one after the other.
+        // Check the deadline again for each request. Several requests are read together, and the
+        // deadline may have passed while the earlier ones were handled.
         self.check_deadline(now);
         let reply = match self.execute_request(request, now) {
             Ok(reply) => reply,
             Err(refusal) => FencerReply::Refused(refusal),
         };
         self.peers.connections[at].send(&FencerMessage::Reply(reply));
-        // An arm in the past is due now; its agent has been answered.
+        // The request may have set a deadline that is already in the past. The agent has its reply,
+        // so enforce that deadline now.
         self.check_deadline(clock::now());
     }
 
-    /// F5: a later start of the agent takes over for good. Earlier connections learn it at their next
-    /// request, and get no events any more. `false`: it is not in command.
+    /// Handles `FencerRequest::Hello`. Returns `false` if the agent is refused because another
+    /// agent controls the fencer.
+    ///
+    /// Under the fencer access control rule (F5), an agent with a higher `boot_count` takes control
+    /// permanently. Connections of the previous agent receive no more events, and their next
+    /// request is refused.
     fn handle_hello(&mut self, at: usize, agent: AgentId, watch: bool) -> bool {
         let older = |current: &AgentId| agent.boot_count <= current.boot_count && agent != *current;
         if let Some(current) = self.agent.filter(older) {
@@ -91,15 +101,18 @@ impl InitProcess<'_> {
         now: ClockReading,
     ) -> Result<FencerReply, FencerRefusal> {
         match request {
-            // Hello was taken before; a status is what every reply is.
+            // The caller has already handled `Hello`. `Status` needs no action, because the status
+            // is the normal reply.
             FencerRequest::Hello { .. } | FencerRequest::Status => {}
             FencerRequest::Arm(arm) => {
                 self.lease.arm(&arm)?;
-                // One that is past already is obeyed here, right after the answer.
+                // A deadline that has already passed needs no kernel timer, because the fencer
+                // enforces it right after sending the reply.
                 if !self.lease.is_due(now) {
                     let last = self.kernel_deadline_us();
                     self.supervisor.request_deadline(last);
-                    // The answer says whether it does.
+                    // The result is ignored here, because the status in the reply tells the agent
+                    // whether the kernel deadline was confirmed.
                     self.supervisor.await_confirmation();
                 }
             }
@@ -113,7 +126,8 @@ impl InitProcess<'_> {
                 if self.current_run.is_some() {
                     return Err(FencerRefusal::Running);
                 }
-                // The kubelet would start the container again, each time after a longer pause.
+                // In a container, exit only if the container is being stopped. Otherwise the
+                // kubelet would restart the container, with a longer back-off each time.
                 self.should_quit = self.has_stop_signal || !self.is_container();
                 return Ok(FencerReply::Quitting);
             }
@@ -144,7 +158,8 @@ impl InitProcess<'_> {
         let left_us = lease.remaining_us(now).unwrap_or(u64::MAX);
         let started = self.processes.spawn(self.options, command, left_us);
         let pid = started.map_err(FencerRefusal::CannotStart)?;
-        // Only now: a start that failed leaves the latch as it was.
+        // Store the new lease only after the program has started, so that a failed start leaves an
+        // expired lease marked as expired.
         self.lease = lease;
         let program = Some(MainProcess { pid, started_at: now });
         let state = ProgramRunState::Running;
@@ -168,7 +183,7 @@ impl InitProcess<'_> {
         let asked_at_us = now.boottime_us.saturating_add(kill_after_ms.saturating_mul(1000));
         let (reason, earlier_us) = match &run.state {
             ProgramRunState::Running => (TerminationReason::Stop(mode), u64::MAX),
-            // A second stop may hurry the first, never slow it down.
+            // A second stop request may move the kill time earlier, but never later.
             ProgramRunState::Stopping { kill_at_us, .. } => {
                 (TerminationReason::Stop(mode), *kill_at_us)
             }
@@ -180,7 +195,8 @@ impl InitProcess<'_> {
         };
         run.state = ProgramRunState::Stopping { reason, kill_at_us };
         if let (Some(signal), Some(program)) = (signal, run.program) {
-            // It may have ended just now, which the next reaping sees.
+            // Ignore errors: the program may have just exited, which the main loop detects when it
+            // next reaps children.
             let _ = kill(program.pid, signal);
         }
         Ok(())
@@ -194,7 +210,8 @@ impl InitProcess<'_> {
             SignalTarget::Inside(pid) => Pid::from_raw(pid),
         };
         let cannot = |why: &str| Err(FencerRefusal::CannotSignal(why.to_owned()));
-        // Zero and below mean groups and all processes; one is the fencer.
+        // PIDs of zero and below address process groups or all processes, and PID 1 is the fencer
+        // itself.
         if pid.as_raw() <= 1 {
             return cannot(
                 "the PID must be above 1, to identify a single process of the database \
@@ -203,7 +220,8 @@ impl InitProcess<'_> {
         }
         let weak = *self.processes.protection() != Containment::Namespace;
         if weak && pid != program {
-            // Without a namespace the number may be that of any process on this host.
+            // Without a PID namespace, the PID could belong to any process on the host, so check
+            // that it is a descendant of the fencer.
             let own = crate::descendants::find_descendants(nix::unistd::getpid().as_raw())
                 .unwrap_or_default();
             if !own.contains(&pid.as_raw()) {

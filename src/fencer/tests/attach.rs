@@ -1,4 +1,4 @@
-//! Agents come and go; the fencer stays, and obeys the newest.
+//! Tests that the fencer keeps running while agents are replaced, and obeys only the newest agent.
 
 use std::time::Duration;
 

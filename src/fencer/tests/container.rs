@@ -1,4 +1,4 @@
-//! The fencer as process 1 of a container (ADR 0039).
+//! Tests the fencer when it runs as process 1 of a container (ADR 0039).
 
 use std::io::Read;
 use std::os::fd::AsRawFd;

@@ -1,4 +1,5 @@
-//! The deadline ends everything on time, whatever runs, and even if the agent is gone.
+//! Tests that the fencer kills all its processes at the deadline, whatever they are doing and even
+//! if the agent has died.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;

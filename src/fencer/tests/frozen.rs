@@ -1,4 +1,5 @@
-//! A fencer that does not answer is ended through its pidfd, and all else with it.
+//! Tests that an unresponsive fencer is killed through its pidfd, and that all its processes die
+//! with it.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Nothing that comes over the socket ends the fencer or moves its deadline.
+//! Tests that malformed, excessive or unauthorized input on the fencer's socket can neither
+//! terminate the fencer nor move its deadline.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,6 @@
-//! Neither agent nor fencer runs when the deadline comes: the kernel ends everything, by the keeper
-//! that holds a timer for it.
+//! Tests the case in which neither the agent nor the fencer can run at the deadline. The kernel
+//! must then kill all fenced processes, through a timer held by the supervisor (the fencer's parent
+//! process).
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};

@@ -1,5 +1,6 @@
-//! Real processes under a real fencer. As root each test runs in a PID namespace; without the right to
-//! make one the same tests run `armed=weak`, and say so.
+//! Tests that run real processes under a real fencer, each in its own PID namespace when run as
+//! root. Without permission to create a namespace, the same tests run with `armed=weak` (the kill
+//! is not guaranteed) and report that.
 
 #![allow(clippy::unwrap_used)]
 

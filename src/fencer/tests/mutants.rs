@@ -1,7 +1,7 @@
-//! The container's fencer without one of its rules (ADR 0028). Each trial looks for a receipt that proves an
-//! end while processes of the program still run.
-//!
-//! The switches need a test build, which `--workspace` makes.
+//! Mutation tests that disable one safety rule of the container fencer at a time (ADR 0028). Each
+//! test looks for a false fence acknowledgement, which claims that the program has stopped while
+//! its processes still run. The switches that disable the rules need a test build, which
+//! `--workspace` produces.
 
 use regent_core::mutant::Mutant;
 use regent_fencer::receipt::TerminationProof;

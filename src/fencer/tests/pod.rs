@@ -1,5 +1,5 @@
-//! A container for the tests: PID and mount namespaces from `unshare`, and no capability. The test is the
-//! agent outside.
+//! A test container that has PID and mount namespaces from `unshare`, and no capabilities. The test
+//! acts as the agent, outside the container.
 
 use std::io::Read;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! A real PostgreSQL under the fencer: the thing this crate exists for.
+//! Tests the fencer's main use: guarding a real PostgreSQL server.
 
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
-//! What the tests share: a fencer below a temporary directory, programs that try to get away, and a
-//! look at the processes that are left. Dropping a [`Rig`] ends whatever its test left.
+//! Shared fixtures for the fencer tests: a fencer in a temporary directory, programs that try to
+//! escape it, and a way to list the surviving processes. Dropping a [`Rig`] kills every process
+//! that its test left behind.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! Starting, stopping, signalling, and what the receipts say.
+//! Tests how the fencer starts, stops and signals its program, and what its fence acknowledgements
+//! report.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The agent as it is in the field: the owner of the data directory, with one ambient capability or
-//! with none. Needs root, to become such a user.
+//! Tests the fencer with the agent's production privileges: the owner of the data directory, with
+//! one ambient capability or none. The tests need root in order to switch to that user.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The watchdog is fed until its timeout before the deadline, and closed at an orderly end.
+//! Tests that the fencer feeds the watchdog only until one watchdog timeout before the deadline,
+//! and closes the watchdog on a clean shutdown.
 
 use std::fs::OpenOptions;
 use std::io::Read;

@@ -1,4 +1,5 @@
-//! Without a namespace: said aloud, and still as good as it can be.
+//! Tests the fencer without a PID namespace. It must report that the kill is not guaranteed
+//! (`armed=weak`), and still kill every process that it can.
 
 use regent_fencer::client::await_fencer_exit;
 use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};

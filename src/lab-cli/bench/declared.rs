@@ -1,4 +1,5 @@
-//! Services that a measurement declares on a lab, and the client that declares them.
+//! Builds the service declarations that benchmarks apply to a lab, and the client that applies
+//! them.
 
 use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::{
@@ -13,8 +14,8 @@ use super::target::lab_admin_settings;
 use crate::context::CommandContext;
 use crate::error::{CliResult, ErrorContext as _};
 
-/// Service number `at` of a measurement: three instances, each in its zone. Another `version` has other
-/// addresses.
+/// Builds the declaration of benchmark service number `at`, with three instances in separate zones.
+/// Changing `version` changes the instances' addresses.
 pub fn spec(what: &str, at: usize, version: u64) -> CliResult<ServiceSpec> {
     let name = ServiceName::parse(&format!("{what}-{at}"))
         .or_internal(|| "cannot build a valid name for a benchmark service".to_owned())?;

@@ -1,6 +1,6 @@
-//! `bench follow`: many services, and one follower of the routes of each. The declaration of one
-//! service changes over and over. It measures how long its follower waits for each change, what
-//! that costs the nodes, and whether other followers were told, too.
+//! Implements `regent bench follow`. It declares many services, starts one route watcher for each,
+//! and repeatedly changes one service. It measures the notification delay, the coordinators' CPU
+//! cost, and whether watchers of other services are notified needlessly.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,11 +26,11 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 use crate::render::progress;
 
-/// Services declared at the same time.
+/// Number of services that are declared concurrently.
 const DECLARE_CONCURRENCY: usize = 64;
-/// How long all follow and nothing changes, to know what that costs by itself.
+/// Duration of the phase without changes, which measures the baseline CPU cost of the watchers.
 const IDLE_DURATION: Duration = Duration::from_secs(5);
-/// How long all followers may take to begin.
+/// Maximum wait for all watchers to receive their first routes.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of `bench follow`.
@@ -50,13 +50,13 @@ pub struct Args {
     pub interval: Duration,
 }
 
-/// What followers have been told.
+/// Counts the notifications that the route watchers have received.
 #[derive(Default)]
 struct FollowCounts {
     ready: AtomicU64,
-    /// Tables after the first, of services that did not change.
+    /// Number of route updates, after the initial one, received for services that did not change.
     spurious_updates: AtomicU64,
-    /// Changes that the follower of the changed service was told of.
+    /// Number of updates received by the watcher of the service that the benchmark changes.
     changes: AtomicU64,
     changed: Notify,
 }
@@ -67,7 +67,6 @@ async fn declare(client: &Client, at: usize, version: u64) -> CliResult {
     applied.map(drop).map_err(|error| error_from_call("declare a service", &error))
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = &args.common;
     let target = BenchTarget::open(context, common).await?;

@@ -1,4 +1,5 @@
-//! `bench keepalive`: many sessions held for a while; none may be lost.
+//! Implements `regent bench keepalive`, which keeps many sessions open and measures their renewals.
+//! Every lost session counts as an error.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -36,7 +37,6 @@ pub struct Args {
     pub abandon: bool,
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = &args.common;
     let target = BenchTarget::open(context, common).await?;
@@ -46,7 +46,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let kept = setup::open_sessions(context, &target, common.clients, args.ttl, interval, &renewer)
         .await?;
     let opened_in = opening.elapsed();
-    // One whole round before measuring: the renewals have found their places by then.
+    // Wait one renewal interval before measuring, so that the renewals have settled into their
+    // schedule.
     tokio::time::sleep(interval).await;
     renewer.take_latencies().await;
     let counts = &renewer.counts;

@@ -1,10 +1,9 @@
-//! `bench leader`: the leader of a lab is killed, frozen or asked to hand over, again and again. It
-//! measures how long no write succeeded, and whether any lease was lost.
+//! Implements `regent bench leader`. It repeatedly kills or suspends a lab's Raft leader, or
+//! transfers the leadership, and measures how long writes fail and whether any lease is lost.
 //!
-//! There is one writer per node, pinned to it, with its own session. It tries to write all the
-//! time, 20 ms at most per try. A gap is the longest time, from the fault on, between two
-//! successful writes of any writers. The client library holds the leases, at the smallest ttl that
-//! the cluster allows.
+//! Each coordinator has one dedicated writer with its own session, which writes continuously with a
+//! 20 ms timeout. A round's gap is the longest time after the fault in which no writer succeeded.
+//! The client library holds the leases, with the shortest TTL that the cluster allows.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,14 +31,14 @@ use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::from_lab_error;
 use crate::render::progress;
 
-/// One try of a writer.
+/// Timeout of one write attempt.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(20);
-/// A round whose gap is longer than this is a failure, not a gap.
+/// A round counts as failed if writes have not recovered within this time after the fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// After the first success a second, longer silence may follow (a deposed leader's last answers):
-/// the gap is known when writes have gone on for this long.
+/// Time to keep measuring after the first successful write. That write may be a deposed leader's
+/// last answer, and a longer outage may follow.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// Until all nodes follow one leader again.
+/// Maximum wait for all coordinators to agree on a Raft leader again.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is done to the leader.
@@ -88,7 +87,7 @@ pub struct Args {
     pub leases: usize,
 }
 
-/// Successful writes: when the last one was, and the longest silence since the fault.
+/// Counts the writers' successes and errors, and tracks the longest write outage since the fault.
 #[derive(Default)]
 struct WriteTracker {
     outage: Mutex<WriteOutage>,
@@ -101,7 +100,7 @@ struct WriteTracker {
 struct WriteOutage {
     fault_at: Option<Instant>,
     last_success_at: Option<Instant>,
-    /// First success of a write that was begun after the fault.
+    /// Completion time of the first successful write that began after the fault.
     first_success_at: Option<Instant>,
     longest_gap: Duration,
 }
@@ -129,7 +128,8 @@ impl WriteTracker {
         };
     }
 
-    /// The gap, once writes have gone on for a while; `None` when they never did.
+    /// Waits until writes have recovered, and returns the longest time without a successful write.
+    /// Returns `None` if they do not recover in time.
     async fn measure_gap(&self) -> Option<Duration> {
         let fault = self.outage.lock().await.fault_at?;
         loop {
@@ -149,7 +149,6 @@ impl WriteTracker {
     }
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = CommonArgs {
         clients: 0,
@@ -229,7 +228,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// One writer, pinned to one node.
+/// Writes continuously through one coordinator until the benchmark stops.
 async fn run_writer(mut holder: BenchLeaseHolder, successes: Arc<WriteTracker>) {
     while !successes.stop.load(Ordering::Relaxed) {
         let message = holder.next_proclaim_request(bytes::Bytes::from_static(b"bench"));
@@ -240,7 +239,7 @@ async fn run_writer(mut holder: BenchLeaseHolder, successes: Arc<WriteTracker>) 
                 successes.errors.fetch_add(1, Ordering::Relaxed);
             }
         }
-        // Steady, not as fast as it goes: the writers must not be the load that slows the election.
+        // Throttle the writes, so that their load does not slow down the Raft election.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -283,7 +282,8 @@ async fn run_round(
             regent_lab::restart(lab, leader).map_err(failed)?;
         }
         Fault::Stop => {
-            // Frozen for longer than every lease it knew: what it still believes must be over.
+            // Keep the old leader suspended for a full TTL, so that every lease deadline it
+            // remembers has passed when it resumes.
             tokio::time::sleep(ttl).await;
             regent_lab::signal(&node, Act::Thaw).map_err(failed)?;
         }
@@ -299,7 +299,7 @@ async fn wait_until_healthy(lab: &Lab, to_nodes: &Connections) -> CliResult<LabS
         .map_err(|error| from_lab_error("the lab is not healthy", error))
 }
 
-/// Leases that must survive everything.
+/// Leases that the benchmark holds throughout, to verify that no leader fault makes them expire.
 struct Leases {
     ttl: Duration,
     held: Vec<Arc<Lease>>,
@@ -347,12 +347,12 @@ impl Leases {
         self.lost.load(Ordering::Relaxed).max(not_held)
     }
 
-    /// Ends them, and names the elections they were of.
+    /// Closes the leases' sessions, and returns the names of their elections.
     async fn close(mut self) -> Vec<String> {
         self.watchers.shutdown().await;
         let elections = self.held.drain(..).map(|lease| lease.election().to_string()).collect();
         for session in self.sessions {
-            // Best effort: what is not closed lapses.
+            // Ignore errors, because a session that is not closed expires by itself.
             let _ = session.close().await;
         }
         elections

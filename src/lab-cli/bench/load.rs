@@ -1,4 +1,5 @@
-//! Closed-loop load: each client does one thing after the other, as fast as it is answered.
+//! Generates closed-loop load: each client sends its next request as soon as the previous one is
+//! answered.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -8,14 +9,15 @@ use tonic::{Response, Status};
 use super::report::{Latencies, new_histogram, record_latency};
 use crate::render::{Output, progress};
 
-/// Before measuring: connections, caches and the allocator settle.
+/// Time before the measurement starts, in which connections, caches and the allocator warm up.
 pub const WARM_UP: Duration = Duration::from_secs(1);
-/// After an error: a client that cannot do anything must not burn the machine it measures.
+/// Pause after an error, so that a failing client does not saturate the CPU of the machine under
+/// test.
 const ERROR_BACKOFF: Duration = Duration::from_millis(5);
-/// Longest wait for one answer; then it is an error.
+/// Maximum wait for one response, after which the request counts as an error.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether `call` was answered, and in time.
+/// Waits for `call` and discards its response. Fails if the call fails or exceeds the timeout.
 pub async fn await_response<A>(
     call: impl Future<Output = Result<Response<A>, Status>>,
     timeout: Duration,
@@ -26,19 +28,20 @@ pub async fn await_response<A>(
     }
 }
 
-/// What all clients did together.
+/// Combined results of all benchmark clients.
 pub struct LoadTotals {
-    /// Latencies of what was done in the measured time.
+    /// Latencies of the requests that succeeded during the measurement.
     pub latencies: Latencies,
-    /// What failed in it.
+    /// Number of requests that failed during the measurement.
     pub errors: u64,
-    /// One of the failures.
+    /// Message of one failed request, as an example.
     pub sample_error: Option<String>,
-    /// How long was measured.
+    /// Duration of the measurement.
     pub elapsed: Duration,
 }
 
-/// Runs every client until the measured time is over. `begin` is called when measuring begins.
+/// Runs `act` in a loop for every client, through the warm-up and then for the `measured` duration.
+/// Calls `begin` when the measurement starts.
 pub async fn run_clients<C, F, Done>(
     out: Output,
     clients: Vec<C>,

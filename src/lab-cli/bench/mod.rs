@@ -1,7 +1,7 @@
-//! `regent bench ...`: measures a cluster from the outside.
+//! Implements `regent bench`, which measures a cluster from the client side.
 //!
-//! The generator shares the machine with what it measures, so it is light: raw generated clients,
-//! no retries, one histogram per client. What one of them could not do counts as an error.
+//! The load generator shares a machine with the cluster, so it is kept lightweight: plain generated
+//! gRPC clients, no retries, and one histogram per client. Every failed request counts as an error.
 
 mod declared;
 mod failover;
@@ -83,7 +83,7 @@ impl CommonArgs {
     }
 }
 
-/// Runs one of them.
+/// Runs the selected benchmark.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Proclaim(common) => proclaim::run(context, common).await,

@@ -1,5 +1,6 @@
-//! `bench proclaim`: replicated writes, each under its own epoch, each with a request id, as real
-//! holders make them.
+//! `regent bench proclaim`: measures the throughput and latency of replicated writes. Each client
+//! wins its own election and then repeatedly updates that election's value, sending its epoch and a
+//! request id as a real lease holder does.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,11 +15,11 @@ use super::{CommonArgs, setup};
 use crate::context::CommandContext;
 use crate::error::CliResult;
 
-/// Runs it.
+/// Runs the write benchmark and prints its report.
 pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
     let value = setup::filler_value(common.value_bytes)?;
     let target = BenchTarget::open(context, &common).await?;
-    // The renewals of the clients' own sessions must not be part of what is measured: few of them.
+    // Keep session renewals infrequent, so that they do not distort the measurement.
     let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
     let holders = setup::create_lease_holders(context, &target, common.clients, &renewer).await?;
     let sessions = holders.iter().map(|holder| (holder.session, holder.nonce)).collect();

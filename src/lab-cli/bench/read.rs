@@ -1,4 +1,5 @@
-//! `bench read`: linearizable reads of an election's leader.
+//! `regent bench read`: measures the throughput and latency of linearizable reads of an election's
+//! leader.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::{CommonArgs, setup};
 use crate::context::CommandContext;
 use crate::error::CliResult;
 
-/// Runs it.
+/// Runs the read benchmark and prints its report.
 pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
     let target = BenchTarget::open(context, &common).await?;
     let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));

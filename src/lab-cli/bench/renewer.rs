@@ -1,8 +1,9 @@
-//! Keeps many sessions alive over a few streams, in batches: what a sidecar of a host with many
-//! services does, and what 100,000 of them look like to the cluster.
+//! Keeps many benchmark sessions alive by sending batched renewals over a few streams. This
+//! imitates the sidecar of a host with many services, and the load that 100,000 sessions put on the
+//! cluster.
 //!
-//! This does not use the client library, which keeps each lease by the book and costs accordingly.
-//! It only counts what was extended, what had to be sent again, and what was lost.
+//! The client library is not used, because it tracks every lease exactly and is therefore more
+//! expensive. This module only counts extended leases, renewals to resend and lost sessions.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -19,46 +20,49 @@ use tonic::transport::Channel;
 
 use super::report::{Latencies, new_histogram, record_latency};
 
-/// Renewals in one message; the nodes take 1,000.
+/// Maximum number of renewals in one message; the coordinators accept 1,000.
 const MAX_RENEWALS_PER_MESSAGE: usize = 1_000;
-/// How often a stream looks for sessions that are due: as often as the cluster commits.
+/// Interval at which a stream checks for sessions that need renewal. It matches the cluster's
+/// commit interval.
 const TICK: Duration = Duration::from_millis(20);
-/// Adding up histograms costs thousands of additions: twice a second is enough.
+/// Number of ticks between merges into the shared latency histogram. A merge costs thousands of
+/// additions, so it runs only twice a second.
 const TICKS_PER_LATENCY_FLUSH: u32 = 25;
-/// Before a broken stream is opened again, at another connection.
+/// Delay before a broken stream is reopened on another connection.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// One session to be kept.
+/// A session that the renewer keeps alive.
 #[derive(Clone, Copy, Debug)]
 pub struct RenewedSession {
-    /// Its id.
+    /// Id of the session.
     pub session: u64,
-    /// Its nonce.
+    /// Nonce with which the session was opened.
     pub nonce: u64,
-    /// Highest grant it holds; 0: none.
+    /// Highest grant (election win) that the session holds, or 0 if it holds none.
     pub grant: u64,
-    /// Its ttl, in milliseconds.
     pub ttl_ms: u64,
 }
 
-/// What happened.
+/// Counters of renewal outcomes, summed over all streams.
 #[derive(Default)]
 pub struct RenewalCounters {
-    /// Renewals acknowledged.
+    /// Number of renewals that extended a session.
     pub extended: AtomicU64,
-    /// Renewals to be sent again (too old, half-dead link).
+    /// Number of renewals that must be sent again, because they were too old or the link worked in
+    /// only one direction.
     pub resent: AtomicU64,
-    /// Sessions that are gone.
+    /// Number of sessions that no longer exist.
     pub lost: AtomicU64,
-    /// Sessions whose acknowledgement came later than their ttl after the one before.
+    /// Number of acknowledgements that arrived more than one TTL after the previously acknowledged
+    /// renewal was sent.
     pub overdue: AtomicU64,
-    /// Streams that broke.
+    /// Number of times that a renewal stream broke.
     pub broken: AtomicU64,
 }
 
-/// Streams that keep sessions alive until dropped.
+/// A set of renewal streams that keep sessions alive until this value is dropped.
 pub struct Renewer {
-    /// What happened so far.
+    /// Renewal outcomes so far.
     pub counts: Arc<RenewalCounters>,
     latencies: Arc<Mutex<Latencies>>,
     inputs: Vec<mpsc::UnboundedSender<RenewedSession>>,
@@ -67,7 +71,8 @@ pub struct Renewer {
 }
 
 impl Renewer {
-    /// Starts `streams` streams over these connections.
+    /// Starts `streams` renewal streams, spread over `channels`. Each session is renewed once per
+    /// `interval`.
     pub fn start(channels: &[Channel], streams: usize, interval: Duration) -> Self {
         let counts = Arc::new(RenewalCounters::default());
         let latencies = Arc::new(Mutex::new(new_histogram()));
@@ -93,14 +98,15 @@ impl Renewer {
         Self { counts, latencies, inputs, next_stream: AtomicU64::new(0), tasks }
     }
 
-    /// Keeps one more session alive from now on.
+    /// Starts to keep the given session alive.
     pub fn add_session(&self, kept: RenewedSession) {
         let at = self.next_stream.fetch_add(1, Ordering::Relaxed) as usize % self.inputs.len();
-        // A stream ends only with the whole renewer.
+        // The send cannot fail, because a stream's task ends only when the renewer is dropped.
         let _ = self.inputs[at].send(kept);
     }
 
-    /// Latencies since the last call, from sending to acknowledgement.
+    /// Returns the renewal latencies (from sending to acknowledgement) recorded since the previous
+    /// call.
     pub async fn take_latencies(&self) -> Latencies {
         std::mem::replace(&mut *self.latencies.lock().await, new_histogram())
     }
@@ -116,9 +122,9 @@ struct SessionRenewalState {
     identity: RenewedSession,
     last_sent_number: u64,
     last_acked_number: u64,
-    /// When `number` was sent first.
+    /// Time at which the latest renewal was first sent.
     sent_at: Instant,
-    /// When the newest acknowledged one was sent: the lease counts from there.
+    /// Time at which the latest acknowledged renewal was sent. The lease is counted from this time.
     lease_start: Instant,
     is_lost: bool,
 }
@@ -132,7 +138,7 @@ struct BatchRenewalStream {
     local_latencies: Latencies,
     sessions: Vec<SessionRenewalState>,
     index_by_session: HashMap<u64, usize>,
-    /// Which session is to be renewed when.
+    /// Due time and index of each session, with the earliest due time first.
     queue: BinaryHeap<Reverse<(Instant, usize)>>,
     ticks: u32,
 }
@@ -148,13 +154,14 @@ impl BatchRenewalStream {
         }
     }
 
-    /// One stream, until it breaks.
+    /// Opens one keep-alive stream and sends renewals until the stream breaks.
     async fn serve(
         &mut self,
         channel: Channel,
         added: &mut mpsc::UnboundedReceiver<RenewedSession>,
     ) {
-        // Few: a stream that does not take more is slow, and old renewals are of no use (C5).
+        // Keep the buffer small. A full buffer means that the stream is slow, and delayed renewals
+        // extend nothing under the stale renewal rule (C5).
         let (send, requests) = mpsc::channel(8);
         let mut client = ElectionServiceClient::new(channel);
         let opened = client.keep_alive(ReceiverStream::new(requests)).await;
@@ -183,11 +190,13 @@ impl BatchRenewalStream {
 
     fn add(&mut self, identity: RenewedSession) {
         self.index_by_session.insert(identity.session, self.sessions.len());
-        // The first renewals are spread over the interval, or all would always come at once.
+        // Spread the first renewals over the interval. Otherwise all sessions would always renew at
+        // the same moment.
         let spread = self.interval.mul_f64(rand::random_range(0.0..1.0));
         let now = Instant::now();
         let sent_at = now.checked_sub(spread).unwrap_or(now);
-        // No renewal has named this grant yet, so the first one is due at once (C8).
+        // No renewal has named this grant yet, so the first renewal is due immediately, as required
+        // by the grant confirmation rule (C8).
         let due = if identity.grant > 0 { now } else { sent_at + self.interval };
         self.queue.push(Reverse((due, self.sessions.len())));
         self.sessions.push(SessionRenewalState {
@@ -200,7 +209,7 @@ impl BatchRenewalStream {
         });
     }
 
-    /// The session to renew next, if its time has come.
+    /// Removes and returns the index of the next session that is due for renewal, if any.
     fn next_due(&mut self, now: Instant) -> Option<usize> {
         let Reverse((due, at)) = *self.queue.peek()?;
         (due <= now).then(|| {
@@ -209,7 +218,8 @@ impl BatchRenewalStream {
         })
     }
 
-    /// The next message: sessions whose time has come, the most urgent first.
+    /// Builds a request that renews the sessions that are due, most urgent first. Returns `None` if
+    /// no session is due.
     fn next_request(&mut self) -> Option<v1::KeepAliveRequest> {
         let now = Instant::now();
         let mut renewals = Vec::new();
@@ -274,7 +284,8 @@ impl BatchRenewalStream {
         }
     }
 
-    /// Adds the latencies to the shared histogram now and then. It never waits for the lock.
+    /// Periodically merges this stream's latencies into the shared histogram. Never waits for the
+    /// lock.
     fn flush_latencies(&mut self) {
         self.ticks = self.ticks.wrapping_add(1);
         if !self.ticks.is_multiple_of(TICKS_PER_LATENCY_FLUSH) || self.local_latencies.is_empty() {

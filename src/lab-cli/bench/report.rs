@@ -1,4 +1,5 @@
-//! What a measurement says: one JSON object, or a few lines.
+//! Records benchmark latencies, and prints a benchmark's result as one JSON object or as a short
+//! table.
 
 use std::time::Duration;
 
@@ -8,46 +9,45 @@ use serde_json::{Map, Value, json};
 use crate::context::CommandContext;
 use crate::render::table::TextTable;
 
-/// Latencies in microseconds.
+/// A histogram of latencies in microseconds.
 pub type Latencies = Histogram<u64>;
 
-/// Longest latency told apart: ten minutes. The bound is fixed because a saturating record does not
-/// make a histogram grow; it silently writes down the largest value it can hold.
+/// Largest latency that the histogram can distinguish: ten minutes. The bound is fixed because
+/// `saturating_record` does not grow a histogram; it silently records the largest value that fits.
 const MAX_LATENCY_US: u64 = 600_000_000;
 
-/// An empty histogram: three significant digits, up to ten minutes.
+/// Returns an empty histogram with three significant digits, for latencies of up to ten minutes.
 pub fn new_histogram() -> Latencies {
     Histogram::new_with_bounds(1, MAX_LATENCY_US, 3).expect("the bounds are in order")
 }
 
-/// Adds one latency.
 pub fn record_latency(latencies: &mut Latencies, took: Duration) {
     latencies.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
 }
 
-/// Microseconds as milliseconds with three decimals.
+/// Converts microseconds to fractional milliseconds.
 pub fn micros_to_ms(us: u64) -> f64 {
     us as f64 / 1_000.0
 }
 
-/// What was measured.
+/// The result of one benchmark.
 pub struct BenchReport {
-    /// Which measurement.
+    /// Name of the benchmark.
     pub name: &'static str,
     /// Operations per second.
     pub ops_s: f64,
-    /// Their latencies.
+    /// Latencies of the measured operations.
     pub latencies: Latencies,
-    /// What could not be done.
+    /// Number of operations that failed.
     pub errors: u64,
-    /// One of the errors, for people.
+    /// Message of one failed operation, shown to the user as an example.
     pub sample_error: Option<String>,
-    /// What only this measurement has.
+    /// Additional output fields that are specific to this benchmark.
     pub extra: Map<String, Value>,
 }
 
 impl BenchReport {
-    /// Prints it.
+    /// Prints the report as JSON or as a table, depending on the output format.
     pub fn print(&self, context: &CommandContext) {
         let at = |quantile: f64| micros_to_ms(self.latencies.value_at_quantile(quantile));
         let mut object = Map::new();

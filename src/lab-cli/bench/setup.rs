@@ -1,4 +1,4 @@
-//! What a measurement needs before it begins, and removes afterwards: sessions and elections.
+//! Creates the sessions and elections that a benchmark needs, and removes them afterwards.
 
 use std::time::Duration;
 
@@ -16,37 +16,39 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 use crate::render::progress;
 
-/// Sessions opened at the same time: enough to fill the group commits, few enough to be answered.
+/// Number of concurrent setup requests: enough to fill the group commits, but few enough that all
+/// get a response.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
-/// Tries for one session: a cluster that was just made may still be electing.
+/// Number of attempts to open a session. Retries are needed because a new cluster may still be
+/// electing its Raft leader.
 const MAX_OPEN_ATTEMPTS: u64 = 20;
 
-/// A holder: one client with its own session and election.
+/// A benchmark client that has its own session and holds the lease of its own election.
 pub struct BenchLeaseHolder {
-    /// Its connection.
+    /// Connection on which this client sends its requests.
     pub calls: CoordinatorCalls,
-    /// Its lane.
+    /// Client part of this client's request ids, which selects its idempotency slot.
     pub client_id: u64,
-    /// Number of its last write.
+    /// Serial number of this client's latest write.
     pub serial: u64,
-    /// Its election.
+    /// Name of the election that this client has won.
     pub election: String,
-    /// Its session.
+    /// Id of this client's session.
     pub session: u64,
     /// The session's nonce.
     pub nonce: u64,
-    /// Its epoch.
+    /// Epoch in which this client won its election.
     pub epoch: v1::Epoch,
 }
 
 impl BenchLeaseHolder {
-    /// The id of its next write.
+    /// Returns the request id for the next write.
     pub fn next_request_id(&mut self) -> Option<v1::RequestId> {
         self.serial += 1;
         Some(v1::RequestId { client: self.client_id, serial: self.serial })
     }
 
-    /// Sends a proclamation, waits so long for the answer.
+    /// Sends an update of the election's value, and waits for the response until the timeout.
     pub async fn proclaim(
         &self,
         message: v1::ProclaimRequest,
@@ -56,7 +58,7 @@ impl BenchLeaseHolder {
         await_response::<v1::ProclaimResponse>(call, timeout).await
     }
 
-    /// The next proclamation.
+    /// Builds the next request that sets the election's value to `value`.
     pub fn next_proclaim_request(&mut self, value: bytes::Bytes) -> v1::ProclaimRequest {
         v1::ProclaimRequest {
             request: self.next_request_id(),
@@ -68,7 +70,7 @@ impl BenchLeaseHolder {
     }
 }
 
-/// Opens one session, and tries again while the nodes have no leader.
+/// Opens one session, and retries while the coordinators have no Raft leader.
 async fn open_session(
     calls: &CoordinatorCalls,
     ttl: Duration,
@@ -101,7 +103,8 @@ async fn open_session(
     Err(last)
 }
 
-/// Opens many sessions at once, with a progress bar, and has each kept alive from then on.
+/// Opens `count` sessions concurrently, with a progress bar, and registers each with `renewer` to
+/// keep it alive.
 pub async fn open_sessions(
     context: &CommandContext,
     target: &BenchTarget,
@@ -129,7 +132,7 @@ pub async fn open_sessions(
     opened.map_err(|status| error_from_status("open the sessions", "the cluster", &status))
 }
 
-/// Opens sessions, and has each win an election of its own.
+/// Opens `count` sessions, and lets each session win its own election.
 pub async fn create_lease_holders(
     context: &CommandContext,
     target: &BenchTarget,
@@ -160,8 +163,8 @@ pub async fn create_lease_holders(
                     .map(Response::<v1::CampaignResponse>::into_inner)?
                     .epoch
                     .ok_or_else(|| Status::internal("a new election was not granted"))?;
-                // The next renewal names the grant (C8): the acknowledgement of the one before
-                // told the renewer of it.
+                // The renewer learns of the grant from its next acknowledgement and names it in the
+                // following renewal, which satisfies the grant confirmation rule (C8).
                 let RenewedSession { session, nonce, .. } = kept;
                 Ok::<_, Status>(BenchLeaseHolder {
                     calls,
@@ -180,7 +183,8 @@ pub async fn create_lease_holders(
     won.map_err(|status| error_from_status("win the elections", "the cluster", &status))
 }
 
-/// Ends sessions and removes the elections; best effort, for the measurement is over.
+/// Closes the sessions and deletes the elections. Errors are ignored, because the benchmark has
+/// already finished.
 pub async fn clean_up(target: &BenchTarget, sessions: Vec<(u64, u64)>, elections: Vec<String>) {
     futures::stream::iter(sessions.into_iter().enumerate())
         .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |(at, (session, nonce))| {
@@ -201,7 +205,8 @@ pub async fn clean_up(target: &BenchTarget, sessions: Vec<(u64, u64)>, elections
         .await;
 }
 
-/// A value of so many bytes.
+/// Returns a filler value of `bytes` bytes, or a usage error if that exceeds the size limit for
+/// values.
 pub fn filler_value(bytes: usize) -> CliResult<bytes::Bytes> {
     if bytes > regent_core::limits::MAX_VALUE_BYTES {
         return Err(CliError::usage("--value-bytes is too large").because(format!(

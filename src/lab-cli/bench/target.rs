@@ -1,4 +1,5 @@
-//! What is measured: connections to a cluster or a lab, and what its processes use.
+//! Connects a benchmark to a cluster or a lab (a local test cluster), and reads the CPU and memory
+//! usage of a lab's coordinators.
 
 use regent_lab::process::{Process, ResourceUsage};
 use regent_lab::{Connections, Lab};
@@ -14,15 +15,15 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 use crate::lab;
 
-/// A cluster to be measured.
+/// The cluster that a benchmark measures, with the connections to it.
 pub struct BenchTarget {
-    /// For what is asked once.
+    /// Client for one-off requests that are not part of the measured load.
     pub cluster: ClusterClient,
-    /// For the load; clients are spread over them.
+    /// Connections that carry the measured load. The benchmark's clients are spread over them.
     pub channels: Vec<Channel>,
-    /// The same connections, for small calls.
+    /// The connections of `channels`, wrapped for small unary calls.
     calls: Vec<CoordinatorCalls>,
-    /// The lab, if it is one.
+    /// The local test cluster, or `None` if the benchmark runs against another cluster.
     pub lab: Option<Lab>,
 }
 
@@ -46,17 +47,19 @@ impl BenchTarget {
         Ok(Self { cluster, channels, calls, lab })
     }
 
-    /// The connection of a client.
+    /// Returns the connection for the benchmark client with index `client`.
     pub fn channel(&self, client: usize) -> Channel {
         self.channels[client % self.channels.len()].clone()
     }
 
-    /// The same, for small calls.
+    /// Returns the connection for the benchmark client with index `client`, wrapped for small unary
+    /// calls.
     pub fn calls(&self, client: usize) -> CoordinatorCalls {
         self.calls[client % self.calls.len()].clone()
     }
 
-    /// What the lab's processes have used so far.
+    /// Returns the id and resource usage of each running coordinator. The list is empty if the
+    /// target is not a lab.
     pub fn usage(&self) -> Vec<(u64, ResourceUsage)> {
         let nodes = self.lab.iter().flat_map(|lab| &lab.nodes);
         nodes
@@ -65,14 +68,15 @@ impl BenchTarget {
     }
 }
 
-/// Processor time of all nodes between two looks, in milliseconds.
+/// Returns the CPU time, in milliseconds, that all coordinators used between two usage samples.
 pub fn cpu_ms(before: &[(u64, ResourceUsage)], after: &[(u64, ResourceUsage)]) -> f64 {
     let sum =
         |all: &[(u64, ResourceUsage)]| -> u64 { all.iter().map(|(_, usage)| usage.cpu_ms).sum() };
     sum(after).saturating_sub(sum(before)) as f64
 }
 
-/// Memory now and processor time per second between two looks.
+/// Returns, as JSON, each coordinator's current memory and its average number of busy CPU cores
+/// between two usage samples.
 pub fn usage_json(
     before: &[(u64, ResourceUsage)],
     after: &[(u64, ResourceUsage)],
@@ -91,7 +95,7 @@ pub fn usage_json(
     nodes.collect()
 }
 
-/// A lab's settings with its admin identity.
+/// Returns the connection settings for a lab, with its admin certificate.
 pub fn lab_admin_settings(lab: &Lab, context: &CommandContext) -> ConnectionSettings {
     let certificates = lab.certificates();
     ConnectionSettings {
@@ -104,7 +108,7 @@ pub fn lab_admin_settings(lab: &Lab, context: &CommandContext) -> ConnectionSett
     }
 }
 
-/// The leader's endpoint.
+/// Returns the endpoint of the Raft leader.
 async fn leader_endpoint(cluster: &ClusterClient) -> CliResult<String> {
     let status = cluster.call("find the leader", method::STATUS, &v1::StatusRequest {}).await?;
     match status.leader {
@@ -116,7 +120,7 @@ async fn leader_endpoint(cluster: &ClusterClient) -> CliResult<String> {
     }
 }
 
-/// Connections of a lab with its admin identity.
+/// Connects to a lab's coordinators with its admin certificate.
 pub fn connections(lab: &Lab) -> CliResult<Connections> {
     lab::connect(lab)
 }

@@ -1,4 +1,4 @@
-//! `bench watch`: one change, many watchers; how long until the last one knows.
+//! `regent bench watch`: measures how long one change takes to reach the last of many watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -36,10 +36,10 @@ pub struct Args {
     pub interval: Duration,
 }
 
-/// The change that all watchers wait for.
+/// Progress of the current change, which all watchers wait for.
 #[derive(Default)]
 struct WatchRound {
-    /// Its number; each watcher that sees it counts once.
+    /// Sequence number of the current change. Each watcher counts a change only once.
     number: AtomicU64,
     pending_watchers: AtomicUsize,
     ready_watchers: AtomicUsize,
@@ -47,7 +47,7 @@ struct WatchRound {
     broken_watches: AtomicU64,
 }
 
-/// Runs it.
+/// Runs the watch benchmark and prints its report.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = &args.common;
     let watchers = common.clients;
@@ -129,8 +129,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// One watcher. A stream that breaks is counted and not opened again: with every watcher that is
-/// missing the measurement says so.
+/// Runs one watcher. A broken stream is counted and not reopened, so that every missing watcher
+/// shows up in the result.
 async fn watch(channel: Channel, election: String, round: Arc<WatchRound>) -> CliResult {
     let request = v1::ObserveRequest { election, prefix: String::new(), all: false, from: None };
     let mut stream = match method::OBSERVE.open(channel, &request).await {
@@ -151,7 +151,8 @@ async fn watch(channel: Channel, election: String, round: Arc<WatchRound>) -> Cl
                 let number = value
                     .and_then(|value| std::str::from_utf8(&value).ok()?.parse().ok())
                     .unwrap_or(0u64);
-                // The change may come before `proclaim` returns, never before its round began.
+                // The change may arrive before `proclaim` returns, but never before its round
+                // began.
                 if number > seen && number == round.number.load(Ordering::Acquire) {
                     seen = number;
                     if round.pending_watchers.fetch_sub(1, Ordering::AcqRel) == 1 {

@@ -1,4 +1,5 @@
-//! A client of the demo: a real process that runs `regent election campaign --hold`.
+//! A client of the election demo: a child process that runs `regent election campaign --hold` and
+//! prints its events as JSON.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -13,25 +14,25 @@ use tokio::process::{Child, ChildStdout, Command};
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::LabIdentity;
 
-/// The process, and what it says.
+/// A child process that campaigns in an election, with a reader for its output.
 pub struct CandidateProcess {
     name: &'static str,
     process: Process,
     lines: Lines<BufReader<ChildStdout>>,
-    /// Killed when this is dropped: nothing of the demo may stay.
+    /// Kills the process when dropped, so that the demo leaves no process behind.
     _child: Child,
 }
 
-/// Something it said.
+/// An event that the client process printed.
 pub struct CandidateEvent {
-    /// When it was heard.
+    /// Time at which the demo read the event.
     pub at: Instant,
-    /// The epoch it named, if any.
+    /// Epoch given in the event, or a zero epoch if the event has none.
     pub epoch: Epoch,
 }
 
 impl CandidateProcess {
-    /// Starts it.
+    /// Starts a client process that campaigns in `election`.
     pub fn start(lab: &Lab, name: &'static str, election: &str, ttl: Duration) -> CliResult<Self> {
         let identity = LabIdentity::Client.cert_and_key(lab);
         let what = || format!("cannot start the {name} client");
@@ -59,12 +60,12 @@ impl CandidateProcess {
         Ok(Self { name, process, lines: BufReader::new(stdout).lines(), _child: child })
     }
 
-    /// Its pid.
     pub fn pid(&self) -> u32 {
         self.process.pid
     }
 
-    /// Waits until it says this; anything that ends it before is an error.
+    /// Waits until the client prints `event`. Fails if the client exits first or the timeout
+    /// passes.
     pub async fn wait_for_event(
         &mut self,
         event: &str,
@@ -95,17 +96,18 @@ impl CandidateProcess {
         }
     }
 
-    /// Whether it says nothing for so long (a lost lease would be said) and is alive after it.
+    /// True if the client prints nothing for `time` and is still running afterwards. A client that
+    /// lost its lease would print an event.
     pub async fn stays_quiet_for(&mut self, time: Duration) -> bool {
         tokio::time::timeout(time, self.read_line()).await.is_err() && self.process.is_alive()
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL to the client.
     pub fn kill(&self) -> CliResult {
         self.signal(ProcessSignal::Kill)
     }
 
-    /// SIGTERM.
+    /// Sends SIGTERM to the client.
     pub fn terminate(&self) -> CliResult {
         self.signal(ProcessSignal::Terminate)
     }

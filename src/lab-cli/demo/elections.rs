@@ -1,6 +1,6 @@
-//! The demo without a database: in half a minute, three nodes elect a leader, two clients
-//! campaign, the holder is killed and the lease moves, then the leader is killed and the lease
-//! stays.
+//! The election demo, which needs no database and takes about half a minute. Three coordinators
+//! elect a Raft leader, and two clients campaign for a lease. The lease holder is killed and the
+//! lease moves to the other client; then the Raft leader is killed and the lease stays in place.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::{connect, from_lab_error, own_binary};
 use crate::render::text;
 
-/// The election of the demo.
+/// Name of the election in which the demo's clients campaign.
 const ELECTION: &str = "demo/primary";
-/// Nothing in the demo takes longer; whatever does is a failure.
+/// Maximum duration of any step of the demo. A slower step counts as a failure.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Shows it.
+/// Runs the election demo in a new lab in `dir`.
 pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     timeline.record("starting three coordinators in zones a, b and c, with mutual TLS");
     let plan = LabPlan {
@@ -67,7 +67,8 @@ pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     Ok(())
 }
 
-/// Act one: the holder is killed; the lease moves, later than it could have been used.
+/// Kills the lease holder, and checks that the second client gets the lease only after the first
+/// could no longer have used it. Returns the new epoch.
 async fn kill_lease_holder(
     timeline: &DemoTimeline,
     first: &mut CandidateProcess,
@@ -90,8 +91,8 @@ async fn kill_lease_holder(
         ),
     );
     timeline.record_check("the new lease has a higher epoch", held.epoch > first_epoch);
-    // The dead holder may have renewed just before it was killed, and could have acted for one ttl
-    // from then on; it may also have renewed an interval before.
+    // The killed holder could have acted for one TTL after its last renewal, and that renewal may
+    // have been sent up to one renewal interval before the kill.
     let interval = Duration::from_millis(TtlRequest::default_interval_ms(ttl.as_millis() as u64));
     let budget = Duration::from_millis(250);
     let earliest = ttl.saturating_sub(interval).saturating_sub(budget);
@@ -99,7 +100,7 @@ async fn kill_lease_holder(
     Ok(held.epoch)
 }
 
-/// Act two: the leader of the nodes is killed; the lease stays where it is.
+/// Kills the Raft leader, and checks that the client keeps its lease and epoch.
 async fn kill_raft_leader(
     timeline: &DemoTimeline,
     lab: &Lab,
@@ -138,7 +139,7 @@ async fn kill_raft_leader(
         "coordinator {after} is the new leader, {} ms after the kill",
         killed.elapsed().as_millis()
     ));
-    // Longer than the lease would have lasted without renewals.
+    // Wait longer than the lease would last without renewals.
     let quiet = second.stays_quiet_for(ttl * 3 / 2).await;
     timeline.record_check("the second client kept its lease while the leader changed", quiet);
     let row = read_election(&connections, after).await?;
@@ -186,7 +187,8 @@ async fn wait_queued(connections: &Connections, coordinator_id: u64) -> CliResul
     Ok(())
 }
 
-/// The other client: sees every change, and says what it saw.
+/// Watches the election as a separate client, and adds each change of the lease holder to the
+/// timeline.
 async fn observe(
     channel: Option<tonic::transport::Channel>,
     timeline: Arc<DemoTimeline>,
@@ -205,7 +207,7 @@ async fn observe(
         .map_err(|status| error_from_status("watch the election", "the coordinator", &status))?
         .into_inner();
     let mut last = String::new();
-    // Ends with the node it watches; by then the lease has moved.
+    // The watch ends when its coordinator is killed, but the lease has already moved by then.
     while let Some(message) = stream.message().await.or_internal(|| "the watch ended".into())? {
         let Some(Event::Change(change)) = message.event else { continue };
         let seen = match change.election.and_then(|row| row.holder) {
@@ -217,7 +219,7 @@ async fn observe(
             ),
             None => "nobody".to_owned(),
         };
-        // A change of the queue alone is no news for people.
+        // Do not show changes that affect only the queue of candidates.
         if seen != last {
             timeline
                 .record_observation(&seen, json!({ "revision": change.revision, "holder": seen }));

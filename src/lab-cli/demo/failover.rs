@@ -1,5 +1,6 @@
-//! The demo with PostgreSQL: a client writes, the primary's host is killed, another instance takes
-//! over, the old one comes back as a standby; and every row that was acknowledged is there.
+//! The PostgreSQL failover demo. While a client writes, the primary's host is killed, another
+//! instance is promoted, and the old primary rejoins as a standby. The demo then checks that no
+//! acknowledged row was lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,29 +23,29 @@ use super::timeline::DemoTimeline;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::{LabOperator, NO_HAPROXY_NOTE, from_lab_error, own_binary};
 
-/// Nothing in the demo takes longer, but for the start and the way back.
+/// Maximum duration of any step, except for the lab's startup and the old primary's rejoin.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Rows are written for so long before anything happens.
+/// Time for which the client writes before the primary is killed.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);
-/// And after the first acknowledgement by the new primary.
+/// Time for which the client writes to the new primary before the old primary is restarted.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// How often the agents are asked what they say of themselves.
+/// Interval at which the agents are polled for their role.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// An agent on loopback answers at once, or is dead.
+/// Timeout for a request to an agent. On loopback, an agent responds immediately unless it is dead.
 const AGENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What there is to look at.
+/// The lab, test table and connections that the failover demo uses.
 struct FailoverDemo {
     lab: Lab,
     databases: LabDatabases,
     table: Table,
     operator: LabOperator,
-    /// How the client comes in, and in which words.
+    /// Connection parameters of the writing client.
     access: DatabaseAccess,
     route_description: &'static str,
 }
 
-/// Shows it.
+/// Runs the PostgreSQL failover demo in a new lab in `dir`.
 pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     let scene = set_up(dir, timeline).await?;
     let writer = Writer::start(scene.access.clone(), scene.table.clone(), ClientTiming::STEADY);
@@ -165,7 +166,8 @@ async fn set_up(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult<FailoverD
     Ok(FailoverDemo { lab, databases, table, operator, access, route_description })
 }
 
-/// Which one was primary; nothing of it is left.
+/// Kills all processes on the primary's host. Returns the time of the kill and the index of that
+/// instance.
 async fn kill_primary(
     scene: &FailoverDemo,
     timeline: &DemoTimeline,
@@ -191,7 +193,7 @@ async fn kill_primary(
     Ok((kill, at))
 }
 
-/// Tells what happens while it happens, until it is dropped.
+/// Background tasks that print the failover's progress until this value is dropped.
 struct ProgressWatcher(JoinSet<()>);
 
 impl ProgressWatcher {
@@ -214,7 +216,8 @@ impl Drop for ProgressWatcher {
     }
 }
 
-/// Says when an agent's word about itself changes.
+/// Adds a line to the timeline whenever an agent starts or stops reporting that its instance is the
+/// primary.
 async fn watch_agents(databases: LabDatabases, dead: usize, timeline: Arc<DemoTimeline>) {
     let mut primary = vec![false; databases.instances.len()];
     loop {
@@ -235,12 +238,13 @@ async fn watch_agents(databases: LabDatabases, dead: usize, timeline: Arc<DemoTi
     }
 }
 
-/// Says each phase of the role change that the kill made, as the nodes commit it.
+/// Adds each phase of the failover to the timeline, as the coordinators commit it.
 async fn watch_failover_phases(operator: LabOperator, kill: KillTime, timeline: Arc<DemoTimeline>) {
     let mut reported_phases = 0;
     operator
         .watch(|operation| {
-            // One of before the kill is how the lab came to its first primary.
+            // Skip operations from before the kill, such as the one that chose the lab's first
+            // primary.
             let ours = began_after_kill(&operation, kill);
             for began in operation.history.iter().skip(reported_phases).filter(|_| ours) {
                 timeline.record(phase_text(&operation, began));
@@ -250,7 +254,7 @@ async fn watch_failover_phases(operator: LabOperator, kill: KillTime, timeline: 
         .await;
 }
 
-/// A phase, explained for a person without any knowledge of Regent.
+/// Describes a failover phase for a reader who does not know Regent.
 fn phase_text(operation: &v1::Operation, began: &v1::PhaseBegan) -> String {
     let from = &operation.from;
     match began.phase() {
@@ -265,7 +269,8 @@ fn phase_text(operation: &v1::Operation, began: &v1::PhaseBegan) -> String {
     }
 }
 
-/// When another host acknowledged a row that was sent after the kill, and which.
+/// Waits until a host other than `old` acknowledges a row sent after the kill. Returns the time and
+/// that host's index, or `None` on timeout.
 async fn wait_for_first_ack(
     writer: &Writer,
     kill: KillTime,
@@ -283,7 +288,7 @@ async fn wait_for_first_ack(
     }
 }
 
-/// Starts the old primary's agent; how long it took until it streams.
+/// Restarts the old primary's agent, and returns the time until the instance streams as a standby.
 async fn rejoin(
     dir: &Path,
     scene: &FailoverDemo,
@@ -310,7 +315,7 @@ async fn rejoin(
     Ok(took)
 }
 
-/// Whether a role change began after the kill.
+/// True if `operation` began after the kill.
 fn began_after_kill(operation: &v1::Operation, kill: KillTime) -> bool {
     operation.history.first().is_some_and(|one| kill.ms_until_timestamp(one.at_ms) >= 0)
 }

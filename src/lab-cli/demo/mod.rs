@@ -1,5 +1,6 @@
-//! `regent demo`: shows with real processes what Regent does, and fails when anything was not as
-//! claimed. Ends by itself and leaves nothing behind.
+//! `regent demo`: demonstrates Regent with real processes in a temporary lab (a local test
+//! cluster), and fails if any of its checks fails. The demo removes its processes and files when it
+//! ends.
 
 mod candidate;
 mod elections;
@@ -47,7 +48,7 @@ pub struct Args {
     pub console: bool,
 }
 
-/// Runs it, and cleans up whatever happens.
+/// Runs the selected demo, and cleans up afterwards even if the demo fails or is interrupted.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let dir = choose_lab_dir(args.dir)?;
     let mut stop = ShutdownSignals::listen()?;
@@ -62,14 +63,15 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     timeline.verdict()
 }
 
-/// `--console`. `serve` runs the console, which this crate does not know.
+/// Runs `regent demo --console` until it is interrupted. The caller passes `serve`, which runs the
+/// web console, because this crate does not depend on the console.
 pub async fn run_with_console<Serving: Future<Output = CliResult>>(
     context: &CommandContext,
     args: Args,
     serve: impl FnOnce(Playground) -> Serving,
 ) -> CliResult {
     let (dir, mut stop) = (choose_lab_dir(args.dir)?, ShutdownSignals::listen()?);
-    // A closed terminal must not leave the lab behind.
+    // Handle SIGHUP, so that closing the terminal does not leave the lab running.
     let mut hangup =
         signal(SignalKind::hangup()).or_internal(|| "cannot listen for signals".to_owned())?;
     let timeline = DemoTimeline::new(context.out);
@@ -85,7 +87,7 @@ fn choose_lab_dir(given: Option<PathBuf>) -> CliResult<PathBuf> {
     let name = format!("regent-demo-{}", std::process::id());
     let dir = given.unwrap_or_else(|| std::env::temp_dir().join(name));
     if Lab::exists(&dir) {
-        // Not ours: it must not be cleaned up in the end.
+        // Fail before the cleanup can run, because the existing lab does not belong to this demo.
         return Err(from_lab_error("cannot start the demo", regent_lab::LabError::Exists { dir }));
     }
     Ok(dir)

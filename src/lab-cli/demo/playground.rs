@@ -1,4 +1,5 @@
-//! The lab of `regent demo --console`: a database in two regions, a client that writes, and faults on demand.
+//! The lab behind `regent demo --console`: a database service in two regions, a client that writes
+//! continuously, and faults that the user injects from the web console.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,31 +21,36 @@ use crate::connect::ConnectionSettings;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::{from_lab_error, open, own_binary};
 
-/// The third region has only a node, so that the loss of any region leaves a majority.
+/// The third region has only a coordinator, so that a majority of coordinators survives the loss of
+/// any region.
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const INSTANCES: &str = "eu:3,us:2";
-/// The lab may run for hours, and the writer remembers each row.
+/// Timing of the writer. It writes slowly, because the lab may run for hours and the writer keeps a
+/// record of every row.
 const WRITER_TIMING: ClientTiming = ClientTiming {
     interval: Duration::from_millis(100),
     retry_delay: Duration::from_millis(50),
     ..ClientTiming::STEADY
 };
 const CREATE_TABLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The chart of the writer has one bar for each of these seconds.
+/// Number of seconds that the chart of acknowledged writes covers, with one bar per second.
 const CHART_SECONDS: usize = 60;
 
-/// A running lab. Its file is read for each call, because `regent lab heal` may change it too.
+/// A running lab that is controlled from the web console. The lab's state file is read again for
+/// each call, because `regent lab heal` may also change it.
 pub struct Playground {
     dir: PathBuf,
     writer: Writer,
     began: Instant,
-    /// Why this lab has no network of its own.
+    /// Reason why the lab has no network of its own and so cannot be partitioned. `None` if it has
+    /// one.
     no_network_reason: Option<String>,
-    /// The lock also lets only one fault change the lab at a time.
+    /// Zones that are currently partitioned from the network. The lock also ensures that only one
+    /// fault changes the lab at a time.
     partitioned_zones: Mutex<BTreeSet<String>>,
 }
 
-/// The machine of one node or one instance.
+/// A machine of the lab, which runs one coordinator or one database instance.
 struct PlaygroundHost {
     name: String,
     region: String,
@@ -53,7 +59,8 @@ struct PlaygroundHost {
     role: HostRole,
 }
 
-/// With its place in the lab's list.
+/// The coordinator or instance that a host runs, as an index into the lab's list of coordinators or
+/// instances.
 enum HostRole {
     Node(usize),
     Instance(usize),
@@ -113,7 +120,7 @@ impl Playground {
         })
     }
 
-    /// The connection of the lab's admin.
+    /// Returns the connection settings for the lab, with its admin certificate.
     pub fn settings(&self, timeout: Duration) -> CliResult<ConnectionSettings> {
         let lab = open(&self.dir)?;
         let (endpoints, all) = (lab.endpoints(), lab.certificates());
@@ -128,7 +135,7 @@ impl Playground {
         })
     }
 
-    /// The hosts, and what the writer has seen. It blocks.
+    /// Returns the state of the hosts and the writer's statistics as JSON. This call blocks.
     pub fn as_json(&self) -> CliResult<Value> {
         let cut_zones = self.partitioned_zones.lock().clone();
         let hosts = hosts(&open(&self.dir)?).into_iter().map(|it| {
@@ -156,7 +163,8 @@ impl Playground {
         }))
     }
 
-    /// Does `kill`, `start`, `cut` or `heal` to a host, a zone, a region or `all`. It blocks.
+    /// Applies the action `kill_hosts`, `start`, `cut` or `heal` to a host, a zone, a region or
+    /// `all`. This call blocks.
     pub fn apply_action(&self, action: &str, target: &str) -> CliResult {
         let mut cut_zones = self.partitioned_zones.lock();
         let mut lab = open(&self.dir)?;
@@ -182,7 +190,8 @@ impl Playground {
     }
 }
 
-/// The lab is of use without a backup, so a failed one is only reported.
+/// Takes a backup of the primary. A failed backup is only reported, because the lab is still useful
+/// without one.
 async fn back_up(binary: &Path, primary: &LabInstance, timeline: &DemoTimeline) -> CliResult {
     timeline.record("taking a backup");
     let mut command = tokio::process::Command::new(binary);
@@ -220,7 +229,8 @@ fn hosts(lab: &Lab) -> Vec<PlaygroundHost> {
 }
 
 fn kill_hosts(lab: &Lab, hosts: &[PlaygroundHost]) -> Result<(), LabError> {
-    // The agents stop first. Otherwise the last one would take part in a failover from the first host.
+    // Freeze all agents before killing their hosts. Otherwise the last agent could take part in a
+    // failover away from the first host.
     for host in hosts {
         match host.role {
             HostRole::Node(at) => regent_lab::signal(&lab.nodes[at], ProcessSignal::Kill)?,

@@ -1,5 +1,5 @@
-//! What the demo comes to, on one screen: when what happened after the kill, and what became of the
-//! client's rows.
+//! The one-screen summary of the failover demo: when each step happened after the kill, and what
+//! happened to the client's rows.
 
 use std::fmt;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -8,31 +8,32 @@ use regent_lab::writer::WriteCounts;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-/// All of it; times are milliseconds after the kill.
+/// Summary of the failover demo. Times are in milliseconds after the kill, unless a field says
+/// otherwise.
 pub struct DemoReport {
-    /// How the client came in.
+    /// Describes how the client reached the primary, such as "through HAProxy".
     pub route_description: &'static str,
-    /// The primary before the kill.
+    /// Name of the primary before the kill.
     pub old_primary: String,
-    /// The primary after it.
+    /// Name of the primary after the failover.
     pub new_primary: String,
-    /// The first row that the new primary acknowledged to the client.
+    /// Time from the kill until the new primary acknowledged the client's first row.
     pub first_write_ms: u128,
-    /// From the start of the old primary's agent until it streams.
+    /// Time from the restart of the old primary's agent until that instance streamed as a standby.
     pub rejoined_ms: u128,
-    /// The longest time without an acknowledgement.
+    /// Longest time during which no write was acknowledged.
     pub pause_ms: u128,
-    /// What the nodes wrote down; `None`: they tell of no role change.
+    /// The failover as the coordinators recorded it, or `None` if they recorded none.
     pub operation: Option<RecordedFailover>,
-    /// The client's rows.
+    /// Number of the client's rows, by outcome.
     pub rows: WriteCounts,
-    /// Of the rows without an answer.
+    /// Number of rows that were committed although the client got no response.
     pub unknown_but_committed: u64,
-    /// Acknowledged, and not there.
+    /// Number of acknowledged rows that are missing.
     pub lost: usize,
 }
 
-/// A role change, as the nodes wrote it down.
+/// A failover as the coordinators recorded it, with times in milliseconds after the kill.
 pub struct RecordedFailover {
     verdict: String,
     reason: String,
@@ -43,11 +44,12 @@ pub struct RecordedFailover {
     promoted_ms: Option<i128>,
 }
 
-/// One proof of a failover, in two wordings.
+/// One of a failover's safety proofs, worded for the audit log and for the screen.
 struct ProofText {
-    /// As the audit log records it. This wording never changes, so the JSON output has it.
+    /// The proof as the audit log records it. The JSON output uses this wording because it never
+    /// changes.
     recorded: String,
-    /// For the screen.
+    /// The proof as a sentence for the text output.
     sentence: String,
 }
 
@@ -73,7 +75,7 @@ fn wrap_explanation(explanation: &str) -> String {
 }
 
 impl RecordedFailover {
-    /// Reads an operation.
+    /// Extracts the proofs and phase times from `operation`, with times relative to `kill`.
     pub fn from_operation(operation: &v1::Operation, kill: KillTime) -> Self {
         let at = |phase: &str| {
             let began = operation.history.iter().find(|began| began.phase == phase);
@@ -95,12 +97,11 @@ impl RecordedFailover {
 }
 
 impl DemoReport {
-    /// Whether the nodes named the proof by which the old primary was out.
+    /// True if the coordinators recorded a proof that the old primary was fenced.
     pub fn has_fencing_proof(&self) -> bool {
         self.operation.as_ref().is_some_and(|failover| !failover.fencing_proof.recorded.is_empty())
     }
 
-    /// For programs.
     pub fn to_json(&self) -> Value {
         let failover = self.operation.as_ref();
         json!({
@@ -170,7 +171,8 @@ impl fmt::Display for DemoReport {
     }
 }
 
-/// The kill: both clocks, for what is measured here and what the nodes wrote down.
+/// Time of the kill on two clocks: the monotonic clock for the demo's own measurements, and the
+/// wall clock for the coordinators' timestamps.
 #[derive(Clone, Copy)]
 pub(crate) struct KillTime {
     pub(crate) at: Instant,
@@ -183,7 +185,8 @@ impl KillTime {
         at.saturating_duration_since(self.at).as_millis()
     }
 
-    /// The same, for an instant of the machine's wall clock; negative: before the kill.
+    /// Returns the milliseconds from the kill to the Unix timestamp `at_ms`. The result is negative
+    /// for a time before the kill.
     pub(crate) fn ms_until_timestamp(&self, at_ms: u64) -> i128 {
         let kill = self.wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         i128::from(at_ms) - i128::try_from(kill).unwrap_or_default()

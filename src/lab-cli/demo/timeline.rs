@@ -1,4 +1,5 @@
-//! What happened when, in milliseconds since the beginning, and what was claimed.
+//! Prints and records the demo's events and check results. Times are in milliseconds since the demo
+//! began.
 
 use std::sync::Mutex;
 use std::time::Instant;
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 use crate::error::{CliError, CliResult};
 use crate::render::Output;
 
-/// Lines and claims, in order.
+/// The demo's events and check results, in the order in which they were recorded.
 pub struct DemoTimeline {
     out: Output,
     start: Instant,
@@ -28,39 +29,39 @@ impl DemoTimeline {
         Self { out, start: Instant::now(), records: Mutex::default() }
     }
 
-    /// Something happened now.
+    /// Records an event that happens now.
     pub fn record(&self, what: impl Into<String>) {
         self.record_at(Instant::now(), what);
     }
 
-    /// Something happened then.
+    /// Records an event that happened at the given time.
     pub fn record_at(&self, at: Instant, what: impl Into<String>) {
         let (what, ms) = (what.into(), self.ms_since_start(at));
         self.print(&format!("{ms:>6} ms  {what}"));
         self.lock_records().lines.push(json!({ "ms": ms, "what": what }));
     }
 
-    /// The observer saw something.
+    /// Records a change that was seen by the client that watches the election.
     pub fn record_observation(&self, what: &str, detail: Value) {
         let ms = self.ms_since_start(Instant::now());
         self.print(&format!("{ms:>6} ms      observer: {what}"));
         self.lock_records().lines.push(json!({ "ms": ms, "observer": detail }));
     }
 
-    /// Whether something is as it must be.
+    /// Records the result of a check. `holds` is true if the check passed.
     pub fn record_check(&self, what: &'static str, holds: bool) {
         let ms = self.ms_since_start(Instant::now());
         self.print(&format!("{ms:>6} ms  {} {what}", if holds { "✓" } else { "✗ CHECK FAILED:" }));
         self.lock_records().checks.push((what, holds));
     }
 
-    /// What it comes to: `text` for people, `value` for programs.
+    /// Records the demo's summary: `text` is for the text output, and `value` for the JSON output.
     pub fn report(&self, value: Value, text: &str) {
         self.print(text);
         self.lock_records().report = value;
     }
 
-    /// Prints everything as one value, for programs.
+    /// Prints the whole timeline as one JSON value. Does nothing with text output.
     pub fn finish(&self) {
         if !self.out.is_json() {
             return;
@@ -75,10 +76,10 @@ impl DemoTimeline {
         self.out.print(|| value, String::new);
     }
 
-    /// Whether all claims hold, and there were any.
+    /// Succeeds if at least one check was recorded and all checks passed.
     ///
     /// # Errors
-    /// Names those that do not.
+    /// Lists the checks that failed.
     pub fn verdict(&self) -> CliResult {
         let kept = self.lock_records();
         let broken: Vec<_> = kept.checks.iter().filter(|(_, holds)| !holds).collect();

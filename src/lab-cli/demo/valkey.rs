@@ -1,4 +1,5 @@
-//! The demo with Valkey: a client of Sentinel writes, while first the primary's server and then a host dies.
+//! The Valkey failover demo. A client finds the primary through the Sentinel protocol and writes to
+//! it, while the demo kills first the primary's server and then the next primary's whole host.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +23,7 @@ use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::{LabOperator, from_lab_error, own_binary};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The client writes for so long before each kill.
+/// Time for which the client writes before each kill.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);
 const KEY: &str = "demo";
 
@@ -32,7 +33,7 @@ struct ValkeyDemo<'t> {
     timeline: &'t DemoTimeline,
 }
 
-/// Shows it.
+/// Runs the Valkey failover demo in a new lab in `dir`.
 pub async fn run_demo(dir: &Path, timeline: &DemoTimeline) -> CliResult {
     let (dir, binary) = (dir.to_owned(), own_binary()?);
     let plan = LabPlan { dir, binary, nodes: 3, sentinel: true, ..LabPlan::default() };
@@ -120,7 +121,8 @@ impl ValkeyDemo<'_> {
         timeout(STEP_TIMEOUT, wait).await.or_internal(|| "no primary takes writes".to_owned())
     }
 
-    /// Kills the primary's server or its host, and waits until it is a standby. Returns the figures.
+    /// Kills the primary's server or its whole host, and waits until that instance has rejoined as
+    /// a standby. Returns the measured outage and data loss as JSON.
     async fn kill_primary(&self, lab: &mut Lab, whole_host: bool) -> CliResult<Value> {
         let (timeline, all) = (self.timeline, &self.databases.instances);
         let failed = |error: databases::DatabaseError| {

@@ -1,4 +1,5 @@
-//! `regent lab cut`: drops packets between machines of a lab that has its own network.
+//! `regent lab cut`: creates a network partition by dropping packets between machines. The lab must
+//! have its own network.
 
 use std::path::PathBuf;
 
@@ -36,7 +37,7 @@ pub struct Args {
     pub one_way: bool,
 }
 
-/// Runs it.
+/// Creates the network partition, and prints the affected links.
 pub fn run(context: &CommandContext, args: Args) -> CliResult {
     let what = "cannot create the network partition";
     let lab = open(&args.dir)?;

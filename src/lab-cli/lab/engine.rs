@@ -1,4 +1,4 @@
-//! The options that choose the engine of a lab.
+//! Command-line options that choose the database engine of a lab.
 
 use regent_cli_base::driver;
 use regent_lab::databases::LabEngine;
@@ -35,7 +35,8 @@ pub struct EngineArgs {
 }
 
 impl EngineArgs {
-    /// `of_postgres` has the options that only PostgreSQL takes, and whether each is given.
+    /// Returns the selected engine, or a usage error if another engine is combined with a
+    /// PostgreSQL-only option. The argument lists those options, each with whether it was given.
     pub(super) fn engine(self, postgres_options: &[(&str, bool)]) -> CliResult<LabEngine> {
         let engine = match (self.driver, self.engine) {
             (Some(command), _) => LabEngine::Driver {

@@ -1,4 +1,5 @@
-//! `regent lab ...`: a whole test cluster on this machine, for people and for programs.
+//! The `regent lab` commands, which create, inspect, disrupt and remove a lab: a complete test
+//! cluster on this machine.
 
 mod cut;
 mod engine;
@@ -28,7 +29,8 @@ pub use engine::EngineName;
 pub use operator::LabOperator;
 use show::{as_json, as_text};
 
-/// The remark of a lab without HAProxy. Without it, users would not know that a lab can have one.
+/// Note that is printed when HAProxy is not installed. Without it, users would not know that a lab
+/// can include HAProxy.
 pub const NO_HAPROXY_NOTE: &str = "HAProxy is not installed, so clients connect directly; \
     to install it: sudo apt-get install haproxy";
 
@@ -235,8 +237,8 @@ pub enum LabIdentity {
     Router,
 }
 
-/// Runs one of them.
-/// `exec` runs any verb of `regent`, which this crate does not know.
+/// Runs a `regent lab` subcommand. The caller passes `exec`, which runs any `regent` command,
+/// because this crate does not know those commands.
 pub async fn run(
     context: &CommandContext,
     verb: Verb,
@@ -253,7 +255,7 @@ pub async fn run(
     }
 }
 
-/// `eu-us=40ms`
+/// Parses a `--delay` value such as `eu-us=40ms`.
 fn parse_delay(text: &str) -> Result<Delay, String> {
     let shape = || format!("{text:?} is not REGION-REGION=DELAY, such as eu-us=40ms");
     let (pair, time) = text.split_once('=').ok_or_else(shape)?;
@@ -300,7 +302,7 @@ async fn up(context: &CommandContext, args: LabUpArgs) -> CliResult {
             sites: args.sites,
             cutovers: CutoverOptions { backups: args.backups, upgrade_to: args.upgrade_to },
         };
-        // One line that changes on a terminal, a line for each step elsewhere.
+        // On a terminal, update a single progress line. Elsewhere, print one line per step.
         let turning = progress::spinner(context.out, "creating the lab");
         let say = |step: String| match context.out.shows_progress() {
             true => turning.set_message(&step),
@@ -339,12 +341,13 @@ async fn status(context: &CommandContext, args: LabDirArgs) -> CliResult {
 }
 
 impl LabExecArgs {
-    /// The settings for the verb. `given` are those of its own command line.
+    /// Returns the global options for the command that `lab exec` runs. `given` are the options on
+    /// that command's own command line.
     pub fn globals(&self, context: &CommandContext, given: Globals) -> CliResult<Globals> {
         let lab = open(&self.dir)?;
         let identity = LabIdentity::cert_and_key(self.identity, &lab);
-        // The lab's settings, all of them: an environment variable meant for another cluster must not
-        // reach this one. What the verb itself was told about output and time stays.
+        // Take every connection setting from the lab, so that an environment variable meant for
+        // another cluster has no effect. The command keeps its own output format and timeout.
         Ok(Globals {
             endpoints: lab.endpoints(),
             cert: Some(identity.cert),
@@ -363,7 +366,7 @@ impl LabExecArgs {
 }
 
 impl LabIdentity {
-    /// Its files in a lab.
+    /// Returns the paths of this identity's certificate and key in `lab`.
     pub fn cert_and_key(self, lab: &Lab) -> regent_lab::layout::IdentityFiles {
         let certificates = lab.certificates();
         match self {
@@ -421,24 +424,25 @@ async fn down(context: &CommandContext, args: LabDirArgs) -> CliResult {
     Ok(())
 }
 
-/// The binary that runs now: the lab's servers are the same.
+/// Returns the path of the running executable, which also runs the lab's coordinators and agents.
 pub fn own_binary() -> CliResult<PathBuf> {
     std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())
 }
 
-/// Opens a lab for a verb.
+/// Opens the lab in `dir`, and converts a failure into a CLI error.
 pub fn open(dir: &std::path::Path) -> CliResult<Lab> {
     Lab::open(dir).map_err(|error| from_lab_error("cannot use the lab", error.into()))
 }
 
-/// Connections with the lab's admin identity.
+/// Connects to the lab's coordinators with its admin certificate.
 pub fn connect(lab: &Lab) -> CliResult<Connections> {
     Connections::new(lab, &lab.certificates().admin)
         .or_internal(|| "cannot use the lab's certificates".to_owned())
 }
 
-/// What a lab's error means to a person.
+/// Converts a `LabError` into a CLI error with a hint for the user. `what` describes the action
+/// that failed.
 pub fn from_lab_error(what: &str, error: LabError) -> CliError {
     use regent_lab::layout::OpenLabError;
     let (base, hint) = match &error {

@@ -1,4 +1,5 @@
-//! What the lab's own tools (demo, bench) ask of the nodes, with the operator's identity.
+//! Requests that the demo and the benchmarks send to a lab's coordinators with the operator
+//! certificate.
 
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use regent_rpc::tls::{Tls, TlsFiles};
 use crate::connect::error_from_call;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
-/// A role change may wait for an election.
+/// Request timeout. It is long because a change of primary may have to wait for a Raft election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A lab's operator, and the service it looks at.
+/// A client that operates on a lab's service with the operator certificate.
 #[derive(Clone)]
 pub struct LabOperator {
     client: Client,
@@ -23,7 +24,7 @@ pub struct LabOperator {
 }
 
 impl LabOperator {
-    /// Must be called in a tokio runtime.
+    /// Creates an operator client for the lab's service. Must be called in a tokio runtime.
     ///
     /// # Errors
     /// The lab has no database, or its certificates cannot be used.
@@ -49,16 +50,17 @@ impl LabOperator {
         Ok(Self { client, service })
     }
 
-    /// The newest role change; `None`: there was none, or no node answers.
+    /// Returns the service's latest failover or switchover, or `None` if there was none or no
+    /// coordinator responds.
     pub async fn latest_operation(&self) -> Option<v1::Operation> {
         let asked = self.client.show_operation(&self.service, None, Freshness::Linearizable).await;
         asked.ok()?.operation
     }
 
-    /// Asks for another primary.
+    /// Requests a switchover, to an instance in `region` if one is given.
     ///
     /// # Errors
-    /// Refused, or no node answers.
+    /// The request is refused, or no coordinator responds.
     pub async fn switchover(&self, region: Option<&str>, reason: &str) -> CliResult {
         let service = self.service.clone();
         let request = Wanted { service, to: None, reason: reason.to_owned(), seen: None };
@@ -66,8 +68,9 @@ impl LabOperator {
         asked.map(|_| ()).map_err(|error| error_from_call("switch over", &error))
     }
 
-    /// Tells every new state of the newest role change, for as long as it is awaited. A watch that
-    /// ends (its node died) is begun again.
+    /// Invokes the callback with each new state of the latest failover or switchover, until the
+    /// future is dropped. The watch is reopened if it ends, for example because its coordinator
+    /// died.
     pub async fn watch(&self, mut on_change: impl FnMut(v1::Operation)) {
         loop {
             if let Ok(mut changes) = self.client.watch_operations(&self.service).await {

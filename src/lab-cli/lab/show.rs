@@ -1,4 +1,4 @@
-//! A lab as one object for programs, and as tables for people.
+//! Renders the status of a lab as a JSON object or as text tables.
 
 use regent_lab::LabStatus;
 use regent_lab::databases::{DatabasesView, LabEngine};
@@ -8,12 +8,12 @@ use serde_json::Value;
 use crate::duration;
 use crate::render::table::TextTable;
 
-/// Everything, as one object.
+/// Returns the lab's complete status as one JSON object.
 pub fn as_json(view: &LabStatus) -> Value {
     serde_json::to_value(view).expect("a view is plain data")
 }
 
-/// The nodes, the instances, the leader, and how to log in.
+/// Renders the lab's coordinators, Raft leader, instances and connection instructions as text.
 pub fn as_text(view: &LabStatus) -> String {
     let mut table = TextTable::new([
         "coordinator",
@@ -87,7 +87,7 @@ fn databases_text(view: &DatabasesView, sentinels: &[&str]) -> String {
         table.row([
             one.id.clone(),
             one.zone.clone(),
-            // An agent that has lost its right still names the role that it had.
+            // An agent that may no longer accept writes still reports its former role.
             if one.role == "primary" && !one.is_primary() {
                 "closed".to_owned()
             } else {
@@ -138,7 +138,8 @@ fn driver_instructions(view: &DatabasesView, sentinels: &[&str]) -> String {
     text
 }
 
-/// How clients come in: every way, with what is at its end.
+/// Returns a `psql` command line for each way to reach the primary: through each proxy, and
+/// directly.
 fn psql_instructions(view: &DatabasesView) -> String {
     let login = format!("postgresql://{}:{}@", view.user, view.password);
     let hosts: Vec<&str> = view.instances.iter().map(|one| one.host.as_str()).collect();

@@ -1,4 +1,5 @@
-//! `regent lab slow`: distance and packet loss for machines of a lab that has its own network.
+//! `regent lab slow`: adds network latency and packet loss to machines. The lab must have its own
+//! network.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub struct Args {
     pub loss: f64,
 }
 
-/// Runs it.
+/// Applies the latency and packet loss, and prints the affected machines.
 pub fn run(context: &CommandContext, args: Args) -> CliResult {
     if !(0.0..=100.0).contains(&args.loss) {
         return Err(CliError::usage(format!(

@@ -1,4 +1,5 @@
-//! The part of a selftest that needs only the nodes: elections, leases, watches and the audit chain.
+//! The part of the selftest that needs only the coordinators. It exercises elections, leases,
+//! watches and the audit log.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -21,20 +22,22 @@ use crate::connect::{ClusterClient, error_from_call};
 use crate::error::{CliResult, ErrorContext as _};
 use crate::render::json;
 
-/// A cluster in production has other work, so each client pauses between its calls.
+/// Pause between the requests of each test client, because a production cluster has other work to
+/// do.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(60);
-/// Each change is a record of the audit chain, and so is its deletion.
+/// Interval between test changes. It is long because each change, and its later deletion, adds a
+/// record to the audit log.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(300);
 const LEASE_HOLD_TIME: Duration = Duration::from_secs(3);
 const CLIENTS: usize = 3;
 
-/// What the test has made in the nodes.
+/// The selftest's elections and leases on the coordinators.
 pub struct CoordinatorTest {
     client: Client,
     prefix: String,
-    /// The first record of the audit chain that is the test's.
+    /// Number of the first audit log record that the test exports.
     first_record: u64,
-    /// A holder has this long a lease.
+    /// TTL of the test clients' leases.
     pub ttl: Duration,
     stop_renewing: Arc<AtomicBool>,
 }
@@ -44,7 +47,8 @@ fn election_name(text: &str) -> ElectionName {
 }
 
 impl CoordinatorTest {
-    /// Finds out whether the certificate has the rights, before anything else is made.
+    /// Creates the test's first election. This also verifies the certificate's permissions before
+    /// anything else is created.
     pub async fn prepare(cluster: &ClusterClient) -> CliResult<Self> {
         let (client, prefix) =
             (cluster.client()?, format!("selftest/{:08x}/", rand::random::<u32>()));
@@ -65,7 +69,7 @@ impl CoordinatorTest {
         Ok(Self { client, prefix, first_record, ttl, stop_renewing: Arc::default() })
     }
 
-    /// Starts its clients.
+    /// Starts the test clients for elections, leases and watches.
     pub fn start(&self, cluster: &ClusterClient, clients: &mut SelftestClients) -> CliResult {
         let of = |kind: &str| format!("{}{kind}", self.prefix);
         let options = SessionOptions {
@@ -131,7 +135,8 @@ impl CoordinatorTest {
         Ok(())
     }
 
-    /// The holder of the test's lease stops renewing, as if it were cut off. Returns the evidence.
+    /// Makes the holder of the test lease stop renewing, as if it were partitioned. Returns a
+    /// description of the effect, or an error if no client held the lease.
     pub async fn interrupt_lease_holder(&self) -> Result<String, String> {
         self.stop_renewing.store(true, Ordering::Relaxed);
         tokio::time::sleep(self.ttl).await;
@@ -141,18 +146,18 @@ impl CoordinatorTest {
         Ok("a client stopped renewing its lease".to_owned())
     }
 
-    /// Moves the lead to another node. Returns the evidence.
+    /// Transfers Raft leadership to another coordinator, and returns a description of the effect.
     pub async fn move_leader(&self) -> Result<String, String> {
         let to = self.client.transfer_leader(None).await.map_err(|error| error.to_string())?;
         Ok(format!("coordinator {to} is the leader"))
     }
 
-    /// The node that leads; 0: none is known.
+    /// Returns the id of the Raft leader, or 0 if it is unknown.
     pub async fn leader(&self) -> u64 {
         self.client.status().await.map_or(0, |status| status.leader)
     }
 
-    /// Writes the records of the test's time to the directory of the run.
+    /// Exports the audit log records written during the test to a file in `dir`.
     pub async fn export_audit(
         &self,
         cluster: &ClusterClient,
@@ -175,7 +180,8 @@ impl CoordinatorTest {
         Ok(())
     }
 
-    /// Deletes the test's elections. One that a lost holder still has is free after its lease.
+    /// Deletes the test's elections. Retries, because an election whose holder stopped renewing can
+    /// be deleted only after its lease expires.
     pub async fn clean(&self) -> CliResult {
         let what = format!("delete the elections under {}", self.prefix);
         let listed = self.client.list_elections(&self.prefix, Freshness::Linearizable).await;

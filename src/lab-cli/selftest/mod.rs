@@ -1,7 +1,9 @@
-//! `regent selftest`: the clients and checkers of the fault suite, against the user's own cluster.
+//! `regent selftest`: runs the clients and checkers of the fault-injection test suite against the
+//! user's own cluster.
 //!
-//! It must never touch what the user relies on. It works on elections with names of its own, and on a service
-//! only if that has the tag `selftest`. It ends no process and cuts no link.
+//! The cluster may be in production, so the test uses only elections that it creates itself, and
+//! uses a service only if that service has the tag `selftest`. It never kills a process or disrupts
+//! the network.
 
 mod coordinators;
 mod page;
@@ -58,7 +60,7 @@ pub struct Args {
     dir: Option<PathBuf>,
 }
 
-/// Runs it.
+/// Runs the selftest, checks the recorded requests, and writes an HTML report.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let (dir, epochs) = runner::run(context, &cluster, &args).await?;

@@ -1,4 +1,4 @@
-//! The report of a selftest, for readers who do not know the fault suite.
+//! Builds the selftest's HTML report, for readers who do not know the fault-injection test suite.
 
 use regent_checkers::Workload;
 use regent_cli_base::page::{
@@ -86,7 +86,7 @@ fn problem_sections(files: &Files, verdict: &Verdict) -> Vec<ReportSection> {
             Some([index.to_string(), json!(op).to_string()])
         });
         let rule = format!("{}/{}", workload.map_or("cluster", Workload::name), finding.rule);
-        // The picture links to this title.
+        // The timeline graphic links to this section title.
         all.push(ReportSection::new(
             &format!("Violation {number}"),
             [

@@ -1,5 +1,5 @@
-//! The course of a selftest: clients, harmless faults in turn, last reads, and the removal of what it
-//! has made.
+//! Drives a selftest. It starts the test clients, injects harmless faults in turn, reads the data
+//! back, and removes everything that the test created.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,11 +20,11 @@ use crate::connect::ClusterClient;
 use crate::context::{CommandContext, ShutdownSignals};
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
-/// Before the first fault, and after each one.
+/// Pause before the first fault and after each fault.
 const FAULT_PAUSE: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The clients of a test, and their histories.
+/// The selftest's running clients, with the journals that record their requests.
 pub struct SelftestClients {
     pub crew: Crew,
     dir: PathBuf,
@@ -33,7 +33,7 @@ pub struct SelftestClients {
 }
 
 impl SelftestClients {
-    /// The history of a workload.
+    /// Returns the journal that records the requests of `workload`, and opens it on first use.
     pub fn journal(&mut self, workload: Workload) -> CliResult<Journal> {
         if let Some(journal) = self.journals.get(&workload) {
             return Ok(journal.clone());
@@ -44,7 +44,7 @@ impl SelftestClients {
     }
 }
 
-/// What the test has made in the cluster.
+/// A running selftest, with the elections and tables that it created in the cluster.
 struct Selftest<'a> {
     context: &'a CommandContext,
     args: &'a Args,
@@ -53,17 +53,19 @@ struct Selftest<'a> {
     scratch: Option<ScratchService>,
 }
 
-/// What the product has shown.
+/// The Raft leaders and primaries that the cluster reported during the test.
 #[derive(Default)]
 struct ClusterObservations {
     sightings: Vec<Sighting>,
     grants: BTreeMap<Epoch, Grant>,
     epochs: EpochNames,
-    /// When it was asked last. A grant that it lacked is younger.
+    /// Time of the previous successful poll. A primary that this poll did not show was appointed
+    /// later.
     last_poll_ns: u64,
 }
 
-/// Runs the test, and returns the directory with its files and the epoch of each timeline.
+/// Runs the test. Returns the directory that contains its files, and the Regent epoch of each
+/// PostgreSQL timeline.
 pub async fn run(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -94,7 +96,7 @@ pub async fn run(
     let mut run = Run { format: FORMAT, subject, began_unix_ms, floors, ..Run::default() };
     let (mut hits, mut shown) = (Vec::new(), ClusterObservations::default());
     if let Err(error) = test.start(cluster, &mut clients) {
-        // The first error is the one to tell.
+        // Ignore cleanup errors, so that the original error is reported.
         drop((clients.crew.end().await, test.clean().await));
         return Err(error);
     }
@@ -144,7 +146,7 @@ impl<'a> Selftest<'a> {
             None => Ok::<_, CliError>(None),
         };
         if scratch.is_err() {
-            // The first error is the one to tell.
+            // Ignore a cleanup error, so that the original error is reported.
             drop(coordinators.clean().await);
         }
         Ok(Self { context, args, clock, coordinators, scratch: scratch? })
@@ -155,7 +157,7 @@ impl<'a> Selftest<'a> {
         self.scratch.as_ref().map_or(Ok(()), |scratch| scratch.start(cluster, clients))
     }
 
-    /// Removes the tables and the elections, each even if the other fails.
+    /// Removes the test's tables and elections. Each removal is attempted even if the other fails.
     async fn clean(&self) -> [CliResult; 2] {
         let tables = match &self.scratch {
             Some(scratch) => scratch.clean().await,

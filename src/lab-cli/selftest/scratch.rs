@@ -1,4 +1,5 @@
-//! The part of a selftest that needs a scratch service: transactions and routes across switchovers.
+//! The part of the selftest that needs a disposable database service. It checks transactions and
+//! routes across switchovers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +31,11 @@ const DROP_TABLES_SQL: &str =
 const TRANSACTION_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SQL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A switchover, with the return of the old primary as a standby.
+/// Maximum duration of a switchover, including the old primary's return as a standby.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The login does not pass notices on. No client of the test cancels a commit, so none gets a warning.
+/// A database session that always reports zero warnings, because `DsnLogin` does not forward
+/// notices. This is accurate because no test client cancels a commit.
 struct SelftestSqlSession(ProbeSession);
 
 impl sql::Session for SelftestSqlSession {
@@ -46,18 +48,19 @@ impl sql::Session for SelftestSqlSession {
     }
 }
 
-/// The scratch service.
+/// The disposable service that the selftest writes to and switches over.
 pub struct ScratchService {
     client: Client,
     login: DsnLogin,
-    /// Its declaration.
+    /// The service's declaration.
     pub spec: ServiceSpec,
     scope: Scope,
     lists: Lists,
 }
 
 impl ScratchService {
-    /// Refuses a service without the tag, and makes the tables.
+    /// Creates the test tables in `service`. Refuses a service that does not have the tag
+    /// `selftest`.
     pub async fn prepare(cluster: &ClusterClient, service: &str, args: &Args) -> CliResult<Self> {
         let name = ServiceName::parse(service)
             .or_usage(|| format!("{service:?} is not a valid service name"))?;
@@ -136,7 +139,8 @@ impl ScratchService {
         Link::new(way, self.scope.clone())
     }
 
-    /// Starts clients of each instance, so that two primaries would both get writes.
+    /// Starts test clients against every instance, so that two simultaneous primaries would both
+    /// receive writes.
     pub fn start(&self, cluster: &ClusterClient, clients: &mut SelftestClients) -> CliResult {
         let (appends, transfers) =
             (clients.journal(Workload::Append)?, clients.journal(Workload::Bank)?);
@@ -168,7 +172,7 @@ impl ScratchService {
         Ok(())
     }
 
-    /// Switches the primary over, and waits until the operation is over. Returns the evidence.
+    /// Performs a switchover, waits until it has finished, and returns a description of the effect.
     pub async fn switch_over(&self) -> Result<String, String> {
         let request = Wanted {
             service: self.spec.name.clone(),
@@ -200,7 +204,9 @@ impl ScratchService {
         all.ok()?.operations.pop()
     }
 
-    /// The grant in force, with its timeline in place of its epoch, and the epoch as the verbs show it.
+    /// Returns the record of the current primary's appointment, with the PostgreSQL timeline in
+    /// place of the epoch, and the real epoch formatted as the CLI shows it. Returns `None` if the
+    /// role cannot be read or the promotion is not yet recorded.
     pub async fn current_grant(&self) -> Option<(Grant, String)> {
         let role = self.role().await.ok()?;
         let timeline = role
@@ -222,7 +228,7 @@ impl ScratchService {
         Some((grant, text::epoch(&role.epoch?)))
     }
 
-    /// Reads all lists from the primary.
+    /// Reads back all lists of the append workload from the primary.
     pub async fn read_all(&self, clients: &mut SelftestClients) -> CliResult {
         let (link, journal) =
             (self.link(self.primary().await?), clients.journal(Workload::Append)?);
@@ -234,7 +240,7 @@ impl ScratchService {
         }
     }
 
-    /// Drops the tables.
+    /// Drops the test tables.
     pub async fn clean(&self) -> CliResult {
         self.execute_on_primary("drop the tables regent_selftest_*", DROP_TABLES_SQL).await
     }

@@ -1,6 +1,6 @@
-//! The configuration file of an agent, as `regent agent --config` reads it.
-//!
-//! Own types, as for the nodes: the lab stands below the agent in the order of crates.
+//! Generates the configuration file that `regent agent --config` reads for a lab instance. The
+//! module defines its own types for the file, because the lab crate must not depend on the agent
+//! crate.
 
 use std::path::PathBuf;
 
@@ -10,8 +10,8 @@ use serde_json::json;
 use super::{LabDatabases, LabEngine, LabInstance};
 use crate::layout::Lab;
 
-/// How often an agent tells what it sees. Its own default is for networks; on loopback a failover
-/// should not wait for a report.
+/// Interval between an agent's status reports. It is shorter than the default, which is meant for
+/// real networks, so that a failover on loopback does not wait for a report.
 const REPORT_INTERVAL_MS: u64 = 200;
 
 #[derive(Serialize)]
@@ -85,12 +85,13 @@ struct ServerTls {
     ca: PathBuf,
 }
 
-/// The name in an agent's certificate.
+/// Returns the name in an agent's certificate: `service/instance`.
 pub fn identity(service: &str, instance: &str) -> String {
     format!("{service}/{instance}")
 }
 
-/// The files of a lab with Valkey: the servers' configuration, the driver's password, and the clients'.
+/// Returns the paths of a Valkey lab's shared files: the server configuration, the driver's
+/// password and the clients' password.
 pub fn valkey_files(lab: &Lab) -> [PathBuf; 3] {
     ["valkey.conf", "regent.password", "app.password"].map(|name| lab.dir.join(name))
 }
@@ -109,17 +110,18 @@ fn driver_section(lab: &Lab, engine: &LabEngine, instance: &LabInstance) -> Opti
     Some(DriverSection { command, data_dir, listen_host, port: instance.port, settings })
 }
 
-/// The file's text.
+/// Renders the agent configuration of `instance` as TOML.
 ///
 /// # Errors
-/// The serializer's; a path that is no UTF-8.
+/// Serialization fails, for example because a path is not valid UTF-8.
 pub fn render(
     lab: &Lab,
     databases: &LabDatabases,
     instance: &LabInstance,
 ) -> Result<String, toml::ser::Error> {
     let pki = lab.pki_dir();
-    // As the authority names files: a slash cannot be in a name.
+    // Match the certificate authority's file names, which use `+` because a file name cannot
+    // contain a slash.
     let stem = format!("agent-{}+{}", databases.service, instance.id);
     toml::to_string(&AgentFile {
         service: databases.service.clone(),
@@ -151,7 +153,8 @@ pub fn render(
             wal_level: (instance.site.is_some() || databases.later_bin_dir.is_some())
                 .then_some("logical"),
             socket_dir: databases.has_cutovers().then(|| instance.dir.clone()),
-            // Only the owner of the instance's directory reaches the socket in it.
+            // `trust` is safe here, because only the owner of the instance's directory can reach
+            // the socket in it.
             client_hba: databases
                 .has_cutovers()
                 .then_some(["local all postgres trust", "host all all all scram-sha-256"]),

@@ -1,4 +1,5 @@
-//! The archive of a lab: a repository of pgBackRest, its configuration, and the backup program.
+//! Sets up the backup archive of a lab: a pgBackRest repository, its configuration, and the backup
+//! program that the agents call.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,13 +9,13 @@ use super::SERVICE;
 
 const HOOK: &str = include_str!("../../../deploy/hooks/pgbackrest");
 
-/// The value of `backup.program`.
+/// Returns the command line for the agent's `backup.program` setting.
 pub(super) fn program(dir: &Path) -> Vec<String> {
     let dir = dir.display();
     vec![format!("{dir}/pgbackrest"), format!("--config={dir}/pgbackrest.conf")]
 }
 
-/// Makes the directory with its two files.
+/// Creates the archive directory, with the backup program and `pgbackrest.conf`.
 pub(super) fn create_archive_dir(dir: &Path) -> std::io::Result<()> {
     fs::create_dir(dir)?;
     let at = dir.display();

@@ -1,4 +1,4 @@
-//! The declaration of a lab's service.
+//! Builds the service declaration that a lab submits to its coordinators.
 
 use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::spec::{
@@ -8,7 +8,8 @@ use regent_core::spec::{
 
 use super::{DatabaseError, LabDatabases};
 
-/// The hold limit of a site, in leases.
+/// Time limit of failsafe mode (in which a primary continues without the coordinators) for an
+/// active-active service, in lease TTLs.
 const SITE_FAILSAFE_LIMIT_TTLS: u64 = 2;
 
 fn is_multi_region(databases: &LabDatabases) -> bool {
@@ -17,7 +18,8 @@ fn is_multi_region(databases: &LabDatabases) -> bool {
     regions.any(|region| Some(region) != first)
 }
 
-/// The declaration: the mode's defaults, but for what a playground wants otherwise.
+/// Returns the declaration of the lab's service: the default policy of its replication mode,
+/// adjusted for testing.
 pub(super) fn service_spec(databases: &LabDatabases) -> Result<ServiceSpec, DatabaseError> {
     let bad = |error: &dyn std::fmt::Display| DatabaseError::Spec(error.to_string());
     let instances = databases.instances.iter().enumerate().map(|(at, instance)| {
@@ -38,7 +40,8 @@ pub(super) fn service_spec(databases: &LabDatabases) -> Result<ServiceSpec, Data
     let mut usual = Policy::default_for(databases.mode);
     usual.approvals.explicit_fence_waiver = Some(true);
     if engine == EngineKind::Driver {
-        // The bound must cover a lease, or the loss of a host waits for an approver.
+        // The loss bound must exceed the lease TTL. Otherwise the failover after a host loss would
+        // wait for approval.
         usual.loss_bound.max_ms = usual.loss_bound.max_ms.max(databases.ttl_ms / 5 * 6);
     }
     Ok(ServiceSpec {
@@ -55,7 +58,7 @@ pub(super) fn service_spec(databases: &LabDatabases) -> Result<ServiceSpec, Data
             } else {
                 SurvivalTarget::Instance
             },
-            // A lab is for one kill after the other.
+            // No cooldown, because tests kill one primary after another.
             failover_cooldown_ms: 0,
             placement: Placement {
                 sync_scope: match databases.mode {

@@ -1,39 +1,38 @@
-//! The engine of a lab's service.
+//! The database engines that a lab can run, with their instance names and ports.
 
 use serde::{Deserialize, Serialize};
 
 use crate::network::port;
 
-/// The servers that a lab's agents run.
+/// The kind of database server that a lab's agents manage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LabEngine {
-    /// PostgreSQL.
     #[default]
     Postgres,
-    /// Valkey or Redis, with users, and with Sentinel's port on each node.
+    /// Valkey or Redis, with ACL users. Each coordinator serves the Sentinel protocol.
     Valkey,
-    /// The servers of any other driver.
+    /// Any other database, managed through a driver (an adapter program).
     Driver {
         /// The driver's program and its arguments.
         command: Vec<String>,
-        /// Its settings, the same for all instances.
+        /// Settings for the driver, which are the same for all instances.
         settings: serde_json::Value,
     },
 }
 
 impl LabEngine {
-    /// Whether it needs no driver.
+    /// True for PostgreSQL, the only engine that needs no driver.
     pub fn is_postgres(&self) -> bool {
         *self == Self::Postgres
     }
 
-    /// The name of the instance at this place, counted from 0.
+    /// Returns the name of the instance with the zero-based index `at`, such as `pg1` or `db1`.
     pub fn instance_name(&self, at: usize) -> String {
         format!("{}{}", if self.is_postgres() { "pg" } else { "db" }, at + 1)
     }
 
-    /// The port of a server that has a machine of its own.
+    /// Returns the port that a server uses when it has its own machine in the lab's network.
     pub(super) fn port(&self) -> u16 {
         if self.is_postgres() { port::POSTGRES } else { port::DRIVER_SERVER }
     }

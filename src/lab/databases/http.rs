@@ -1,15 +1,16 @@
-//! One small HTTP request to an agent on loopback. A client library would be the largest thing in
-//! this crate, for a status code and a short body.
+//! A minimal HTTP client for querying a lab's agents. Only a status code and a short body are
+//! needed, so an HTTP library, which would be this crate's largest dependency, is not used.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Longest answer that is read; an agent's health is far below a kilobyte.
+/// Maximum number of response bytes to read. An agent's health response is far below a kilobyte.
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
-/// Asks `address` (`host:port`) for `path`; `None` when no whole answer comes within `patience`.
+/// Sends a GET request for `path` to `address` (`host:port`). Returns `None` if no complete
+/// response arrives before the timeout.
 pub async fn get(address: &str, path: &str, timeout: Duration) -> Option<HttpResponse> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
@@ -23,12 +24,10 @@ pub async fn get(address: &str, path: &str, timeout: Duration) -> Option<HttpRes
     tokio::time::timeout(timeout, ask).await.ok()?
 }
 
-/// What was answered.
+/// The status code and body of an HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
-    /// The status code.
     pub code: u16,
-    /// The body.
     pub body: String,
 }
 

@@ -1,14 +1,13 @@
-//! The databases of a lab: one service, an instance per zone, each with its agent.
+//! The databases of a lab (a local test cluster): one service with one instance per zone, each with
+//! its own agent.
 //!
-//! Every instance has one directory (`<lab>/pg1`, ...) with everything of it: the agent's file,
-//! state and log, the data directory and Regent's passwords. The lab starts agents and nothing
-//! else: what runs PostgreSQL is the agent, and its fencer.
+//! Each instance has one directory (`<lab>/pg1`, ...) that contains the agent's configuration,
+//! state and log, the data directory, and Regent's passwords. The lab starts only the agents. Each
+//! agent runs PostgreSQL through its fencer, the watchdog process that kills PostgreSQL when the
+//! lease expires.
 //!
-//! - `ground`: what this machine must have. `file`: the agent's configuration.
-//! - `make`: up and heal. `end`: nothing is left. `owned`: which processes are an instance's.
-//! - `segments`: the shared memory of a killed server.
-//! - [`proxy`]: HAProxy and Envoy in front of them.
-//! - `look`: how they are now, asked of the agents (`http`) and of the primary itself.
+//! The submodules check this machine's prerequisites, create, heal, inspect and stop the instances,
+//! find their processes, free the shared memory of killed servers, and run HAProxy and Envoy.
 
 pub mod agent_config;
 mod archive;
@@ -45,115 +44,118 @@ use crate::regions::RegionCounts;
 
 /// Name of the lab's service.
 pub const SERVICE: &str = "orders";
-/// The client's role and its database.
+/// Name of both the role and the database that the lab's clients use.
 pub const APP: &str = "app";
-/// The superuser in a lab with sites, backups or a later version. It has the password of the client's role.
+/// Name of the superuser in a lab for active-active replication, backups or upgrades. It has the
+/// same password as the client role.
 pub const ADMIN: &str = "admin";
-/// Only ever on this machine.
+/// Loopback address, so that the lab is reachable only from this machine.
 pub const HOST: &str = "127.0.0.1";
 
-/// What `up` makes besides the nodes.
+/// Options for the databases that `regent lab up` creates in addition to the coordinators.
 #[derive(Clone, Debug)]
 pub struct DatabaseOptions {
-    /// Any other engine than PostgreSQL needs lease mode, and has no proxy, site or cutover.
+    /// Database engine. Engines other than PostgreSQL need lease mode, and support no proxies,
+    /// active-active replication, restores or upgrades.
     pub engine: LabEngine,
-    /// How many instances, each in its own zone.
+    /// Number of instances, each in its own zone.
     pub instances: RegionCounts,
-    /// Lease mode or quorum mode.
+    /// Replication mode: quorum (synchronous) or lease (asynchronous).
     pub mode: ReplicationMode,
-    /// The primary's lease.
+    /// TTL of the primary's lease.
     pub ttl: Duration,
-    /// HAProxy in front of them.
+    /// Whether to run HAProxy in front of the instances.
     pub haproxy: HaproxyMode,
-    /// The program of an Envoy in front of them.
+    /// Path of the Envoy executable to run in front of the instances, or `None` for no Envoy.
     pub envoy: Option<PathBuf>,
-    /// Leave everything as it is when something fails, to look at it.
+    /// If true, a lab that fails to start is left in place for inspection.
     pub keep_on_failure: bool,
-    /// The instances of each region are a service of their own, fit to be a site of a pair.
+    /// If true, the instances of each region form a separate service, which can be one half (a
+    /// site) of an active-active pair.
     pub sites: bool,
-    /// What the instances need for restores and upgrades.
+    /// Support for restores and major upgrades to set up on the instances.
     pub cutovers: CutoverOptions,
 }
 
-/// What a lab has for restores and upgrades. With either, it has a superuser and a socket.
+/// Lab options for testing restores and major upgrades. With either option, the instances get a
+/// superuser and a Unix socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CutoverOptions {
-    /// An archive with pgBackRest, in the lab's directory.
+    /// If true, a pgBackRest archive is set up in the lab's directory.
     pub backups: bool,
-    /// The programs of this later major version, and logical WAL.
+    /// Major PostgreSQL version to prepare an upgrade to, if any. The lab then needs that version's
+    /// binaries and uses `wal_level = logical`.
     pub upgrade_to: Option<u32>,
 }
 
-/// The databases of a lab, as kept in its directory.
+/// The databases of a lab, as stored in the lab's state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabDatabases {
-    /// Its engine.
     #[serde(default, skip_serializing_if = "LabEngine::is_postgres")]
     pub engine: LabEngine,
     /// The service's name.
     pub service: String,
-    /// Its mode.
+    /// Replication mode of the service.
     pub mode: ReplicationMode,
-    /// The primary's lease, in milliseconds.
+    /// TTL of the primary's lease, in milliseconds.
     pub ttl_ms: u64,
-    /// The client's role.
+    /// Database role that clients log in as.
     pub user: String,
-    /// Its password.
+    /// Password of the client role.
     pub password: String,
-    /// Its database.
+    /// Database that clients connect to.
     pub dbname: String,
-    /// Where PostgreSQL's programs are; empty for another engine.
+    /// Directory of the PostgreSQL binaries. Empty for other engines.
     pub bin_dir: PathBuf,
-    /// The user that runs them; `None`: the user that runs the lab.
+    /// System user that runs PostgreSQL, or `None` for the user that runs the lab.
     pub run_as: Option<String>,
-    /// The instances.
     pub instances: Vec<LabInstance>,
-    /// HAProxy in front of them; `None`: clients name every instance.
+    /// The HAProxy in front of the instances. If `None`, clients list every instance in their
+    /// connection string.
     #[serde(default)]
     pub haproxy: Option<Proxy>,
-    /// Envoy in front of them.
+    /// The Envoy proxy in front of the instances, if any.
     #[serde(default)]
     pub envoy: Option<Proxy>,
-    /// The directory of the archive and its backup program.
+    /// Directory of the backup archive and the backup program, or `None` if the lab has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive_dir: Option<PathBuf>,
-    /// The programs of a later PostgreSQL.
+    /// Directory of the binaries of the PostgreSQL version to upgrade to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later_bin_dir: Option<PathBuf>,
 }
 
-/// One instance and its agent.
+/// One database instance of a lab, with its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabInstance {
-    /// Its name: pg1, pg2, ...
+    /// Name of the instance, such as `pg1`.
     pub id: String,
-    /// Its region.
     #[serde(default = "crate::layout::default_region")]
     pub region: String,
-    /// Its service, where each region has one: `orders-eu`.
+    /// Name of the instance's service, such as `orders-eu`, if each region has its own service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
-    /// Its zone.
     pub zone: String,
-    /// Where clients reach it.
+    /// Host address at which clients reach the instance.
     pub host: String,
     /// Port for clients.
     pub port: u16,
-    /// `host:port` where its agent answers HTTP.
+    /// Address (`host:port`) of the agent's HTTP endpoint.
     pub http: String,
-    /// Everything of it is below.
+    /// Directory that contains all files of the instance.
     pub dir: PathBuf,
-    /// The agent that was started last; `None` before the first.
+    /// The most recently started agent process, or `None` before the first start.
     pub process: Option<Process>,
 }
 
 impl LabDatabases {
-    /// Whether the lab is made for restores or upgrades.
+    /// True if the lab is set up for restores or major upgrades.
     pub fn has_cutovers(&self) -> bool {
         self.archive_dir.is_some() || self.later_bin_dir.is_some()
     }
 
-    /// Each service with its own instances: the one service, or the sites.
+    /// Splits the instances by service. Returns one entry for an ordinary lab, and one per region
+    /// for an active-active lab.
     pub fn services(&self) -> Vec<Self> {
         let one = |instances: &[LabInstance]| Self {
             service: instances[0].site.clone().unwrap_or_else(|| self.service.clone()),
@@ -165,51 +167,53 @@ impl LabDatabases {
 }
 
 impl LabInstance {
-    /// PostgreSQL's data.
+    /// Returns the path of the database's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// What the agent keeps.
+    /// Returns the directory in which the agent stores its state.
     pub fn state_dir(&self) -> PathBuf {
         self.dir.join("agent")
     }
 
-    /// What the agent tells about its processes.
+    /// Returns the path of the file in which the agent reports its role and process ids.
     pub fn status_file(&self) -> PathBuf {
         self.state_dir().join("status.json")
     }
 
-    /// The agent's configuration.
+    /// Returns the path of the agent's configuration file.
     pub fn config_file(&self) -> PathBuf {
         self.dir.join("agent.toml")
     }
 
-    /// Passwords of Regent's own roles; the same in all instances.
+    /// Returns the path of the password file for Regent's database roles. Its content is the same
+    /// on all instances.
     pub fn passfile(&self) -> PathBuf {
         self.dir.join("regent.pgpass")
     }
 
-    /// PostgreSQL's own certificate (`crt`), key (`key`) and authorities (`ca`).
+    /// Returns the path of PostgreSQL's TLS certificate (`crt`), key (`key`) or CA bundle (`ca`).
     pub fn server_tls_file(&self, what: &str) -> PathBuf {
         self.dir.join(format!("server.{what}"))
     }
 
-    /// The output of a server behind a driver.
+    /// Returns the path of the log of a server that a driver manages.
     pub fn driver_server_log(&self) -> PathBuf {
         self.dir.join("data.run/server.log")
     }
 
-    /// Where the agent's stdout and stderr go.
+    /// Returns the path of the file that receives the agent's stdout and stderr.
     pub fn log(&self) -> PathBuf {
         self.dir.join("agent.log")
     }
 }
 
-/// Does something to one instance's agent. `Ok(false)`: it was dead already.
+/// Sends the signal for `fault` to an instance's agent. Returns `Ok(false)` if the agent was
+/// already dead.
 ///
 /// # Errors
-/// The system refused.
+/// The signal could not be sent.
 pub fn signal_agent(instance: &LabInstance, fault: ProcessSignal) -> Result<bool, DatabaseError> {
     let what = || format!("signal the agent of {}", instance.id);
     match &instance.process {
@@ -218,18 +222,18 @@ pub fn signal_agent(instance: &LabInstance, fault: ProcessSignal) -> Result<bool
     }
 }
 
-/// Does the same to every process of an instance at once: agent, fencer, PostgreSQL. Says how many
-/// were there.
+/// Sends the signal for `fault` to all processes of an instance: the agent, the fencer and
+/// PostgreSQL. Returns the number of processes signalled.
 ///
 /// # Errors
-/// The system refused.
+/// A signal could not be sent.
 pub fn signal_host(
     lab: &crate::Lab,
     instance: &LabInstance,
     fault: ProcessSignal,
 ) -> Result<usize, DatabaseError> {
     let what = || format!("signal the processes of {}", instance.id);
-    // The agent first: it must not see the others go, and act on it.
+    // Signal the agent first, so that it cannot react to the loss of the other processes.
     let mut all: Vec<Process> = instance.process.iter().cloned().collect();
     let agent = instance.process.as_ref().map(|process| process.pid);
     all.extend(
@@ -242,90 +246,89 @@ pub fn signal_host(
     Ok(count)
 }
 
-/// Why databases could not be made, mended or ended.
+/// An error while creating, healing or stopping the databases of a lab.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
-    /// The machine lacks something.
+    /// This machine lacks a prerequisite, such as the PostgreSQL binaries.
     #[error(transparent)]
     Ground(#[from] prerequisites::PrerequisiteError),
-    /// A number of instances that cannot be.
+    /// The requested number of instances is out of range.
     #[error("a lab cannot have {got} instances; use {least} to 9")]
     Size {
-        /// How many were asked for.
+        /// Requested number of instances.
         got: u64,
-        /// Fewest.
+        /// Minimum number of instances.
         least: u64,
     },
-    /// The system refused.
+    /// An operating system call failed.
     #[error("cannot {what}")]
     System {
-        /// What was being done.
+        /// The action that failed, worded to follow "cannot".
         what: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// No free ports.
+    /// No free TCP ports were found.
     #[error("no free ports were found on 127.0.0.1")]
     Ports,
-    /// An instance's place in the lab's own network could not be made.
+    /// An instance could not be attached to the lab's own network.
     #[error(transparent)]
     Network(#[from] crate::network::NetworkError),
-    /// Certificates could not be made.
+    /// The agents' certificates could not be issued.
     #[error("cannot create the agents' certificates")]
     Pki(#[from] regent_rpc::pki::PkiError),
-    /// Certificates cannot be used.
+    /// The lab's certificates could not be loaded.
     #[error("cannot use the lab's certificates")]
     Tls(#[from] regent_rpc::tls::TlsError),
-    /// A configuration could not be written.
+    /// An agent's configuration could not be serialized.
     #[error("cannot write an agent's configuration")]
     Config(#[from] toml::ser::Error),
-    /// The service is not one that can be run.
+    /// The lab's options do not form a valid service declaration.
     #[error("the lab's service cannot be declared: {0}")]
     Spec(String),
-    /// The nodes did not take the declaration.
+    /// The coordinators did not accept the service declaration.
     #[error("the coordinators did not accept the declaration of the service: {0}")]
     Declare(String),
-    /// The first data directory was not made.
+    /// `regent agent init` failed to create the first data directory.
     #[error("`regent agent init` of {instance} failed: {message}")]
     Init {
-        /// Which.
+        /// Name of the instance.
         instance: String,
-        /// What it said.
+        /// Error output of the command, or a timeout message.
         message: String,
     },
-    /// An agent ended instead of serving.
+    /// An agent exited while the lab waited for it to become ready.
     #[error("the agent of {instance} exited: {agent_log_tail}")]
     Died {
-        /// Which.
+        /// Name of the agent's instance.
         instance: String,
-        /// The end of its log.
+        /// Last lines of the agent's log.
         agent_log_tail: String,
     },
-    /// A proxy does not lead to the primary.
+    /// A proxy does not route connections to the primary.
     #[error("the write port of {what} does not route to the primary ({error}): {proxy_log_tail}")]
     Proxy {
-        /// Which one.
+        /// Name of the proxy.
         what: &'static str,
-        /// What a client was told.
+        /// Error that a client got when it connected through the proxy.
         error: String,
-        /// The end of its log.
+        /// Last lines of the proxy's log.
         proxy_log_tail: String,
     },
-    /// They are not well in time.
+    /// The lab did not get a primary with streaming standbys in time.
     #[error("the lab did not get a primary with streaming standbys within {within:?}: {state}")]
     NotReady {
-        /// How long was waited.
+        /// The timeout that expired.
         within: Duration,
-        /// What was missing.
+        /// Description of what was not yet ready.
         state: String,
     },
-    /// Processes are left that could not be ended.
+    /// Some processes of an instance survived SIGKILL.
     #[error("{count} processes of {instance} survived SIGKILL")]
     Survived {
-        /// Which.
+        /// Name of the instance.
         instance: String,
-        /// How many.
+        /// Number of surviving processes.
         count: usize,
     },
 }
@@ -335,7 +338,7 @@ pub(crate) fn system_error(what: impl Into<String>) -> impl FnOnce(io::Error) ->
     move |source| DatabaseError::System { what, source }
 }
 
-/// The instances' directories are below the lab's.
+/// Returns the directory of instance `id` within the lab's directory.
 fn instance_dir(lab: &Path, id: &str) -> PathBuf {
     lab.join(id)
 }

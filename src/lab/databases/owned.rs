@@ -1,12 +1,13 @@
-//! Which processes are an instance's: its agent, fencer and PostgreSQL with all its backends.
+//! Finds the processes of a lab instance: its agent, its fencer, and PostgreSQL with all its
+//! backends.
 //!
-//! The lab started the agent, but not the others, and a file that names their pids may be older
-//! than the pids. So the processes are recognised by what the kernel says of them. The program must
-//! be the lab's own or one of PostgreSQL's. It must work in the instance's directory, or have a
-//! path below it as an argument. A person's shell or editor in there is neither.
+//! The lab starts only the agent, and PID files can be stale, so processes are recognised from
+//! `/proc`. A process matches if it runs the lab's binary or a PostgreSQL program, and either works
+//! in the instance's directory or has a path below that directory as an argument. A user's shell or
+//! editor therefore never matches.
 //!
-//! Whenever the lab recognises a postmaster, it notes that server's shared memory for [`free_memory`].
-//! So no caller can kill a server of which there is no note.
+//! The shared memory of every recognised postmaster is recorded for `free_memory`, so that no
+//! caller can kill a server whose memory is unknown.
 
 use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -17,10 +18,11 @@ use super::segments::Segments;
 use crate::layout::Lab;
 use crate::process::{Process, ProcessSignal};
 
-/// The folder of a lab with an empty file for each start of a server, named after its shared memory.
+/// Subdirectory of a lab with one empty file per server start, named after that server's shared
+/// memory segments.
 const SEGMENTS: &str = "segments";
 
-/// All processes of an instance that live.
+/// Returns all live processes of an instance.
 pub fn instance_processes(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
     let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
     pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -28,16 +30,16 @@ pub fn instance_processes(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
         .collect()
 }
 
-/// Tells the instance's servers to shut down at once, and returns them. They then remove their own
-/// shared memory.
+/// Requests an immediate shutdown of the instance's PostgreSQL servers, and returns their
+/// postmasters. Unlike a killed server, such a server removes its own shared memory.
 pub fn quit_postmasters(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
     let all = instance_processes(lab, instance);
     let servers: Vec<_> = all.iter().filter(|it| is_postmaster(it)).cloned().collect();
     for server in &servers {
         drop(server.signal(ProcessSignal::Quit));
     }
-    // A frozen process acts on the signal only after a thaw. A process that cannot be signalled is
-    // killed next, and that step reports the reason.
+    // A suspended process handles the signal only after it is resumed. Errors are ignored, because
+    // the caller kills the processes next and reports any failure then.
     for process in &all {
         drop(process.signal(ProcessSignal::Thaw));
     }
@@ -52,7 +54,8 @@ fn is_postmaster(process: &Process) -> bool {
 pub fn free_memory(lab: &Lab) {
     let notes = fs::read_dir(lab.dir.join(SEGMENTS)).into_iter().flatten().flatten();
     let noted = notes.filter_map(|note| Segments::from_file_name(note.file_name().to_str()?));
-    // A server may have started and died while the lab did not look.
+    // Also read the lock files, because a server may have started and died without the lab
+    // noticing.
     let instances = lab.databases.iter().flat_map(|databases| &databases.instances);
     let locks = instances.flat_map(|it| fs::read_to_string(it.data_dir().join("postmaster.pid")));
     noted.chain(locks.filter_map(|text| Segments::of_lock_file(&text))).for_each(|it| it.free());
@@ -61,18 +64,18 @@ pub fn free_memory(lab: &Lab) {
 fn record_segments(lab: &Lab, postmaster: u32) {
     let Some(segments) = Segments::of_postmaster(postmaster) else { return };
     let notes = lab.dir.join(SEGMENTS);
-    // Usually both exist already.
+    // Errors are ignored, because the directory and the file usually exist already.
     let _ = fs::create_dir(&notes);
     let _ = fs::File::create_new(notes.join(segments.file_name()));
 }
 
-/// The process with this pid, if it is the instance's.
+/// Returns the process with this PID if it belongs to the instance.
 pub fn instance_process(lab: &Lab, instance: &LabInstance, pid: u32) -> Option<Process> {
     if pid == std::process::id() {
         return None;
     }
-    // Identified before the look, so that a process that takes over the pid meanwhile counts as
-    // another one.
+    // Identify the process before inspecting it, so that a process that reuses the PID meanwhile is
+    // not mistaken for it.
     let process = Process::identify(pid).ok().filter(Process::is_alive)?;
     let seen = ProcessInfo::read(pid)?;
     let bin_dir = lab.databases.as_ref().map(|databases| databases.bin_dir.as_path());
@@ -86,17 +89,19 @@ pub fn instance_process(lab: &Lab, instance: &LabInstance, pid: u32) -> Option<P
     (is_own || has_driver && is_driver_server(instance, pid)).then_some(process)
 }
 
-/// Whether a process belongs to the server of a driver. Any program can be one, but only that server
-/// writes into its log.
+/// Returns true if the process is part of the instance's driver-managed server (such as Valkey).
+/// That server can be any program, so it is recognised by its working directory and by its output
+/// going to the server log.
 pub fn is_driver_server(instance: &LabInstance, pid: u32) -> bool {
     let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     link("cwd").is_ok_and(|dir| dir.starts_with(instance.data_dir()))
         && link("fd/1").is_ok_and(|output| is_same_path(&output, &instance.driver_server_log()))
 }
 
-/// What the kernel says of a process.
+/// The executable, working directory and arguments of a process, as read from `/proc`.
 struct ProcessInfo {
-    /// `None`: the fencer hides its program, even from its own user.
+    /// Path of the executable. `None` if it is unreadable, as for the fencer, which hides it even
+    /// from its own user.
     program: Option<PathBuf>,
     working_dir: PathBuf,
     args: Vec<PathBuf>,
@@ -118,7 +123,8 @@ impl ProcessInfo {
 
     fn is_postmaster(&self) -> bool {
         let program = self.program.as_deref().and_then(Path::file_name);
-        // The server's children show their task in place of the arguments.
+        // Only the postmaster still shows `-D`, because its children replace their arguments with a
+        // process title.
         program.is_some_and(|name| name == "postgres") && self.args.iter().any(|word| word == "-D")
     }
 
@@ -126,7 +132,8 @@ impl ProcessInfo {
         let ours = match &self.program {
             Some(program) => {
                 let home = program.parent().unwrap_or(Path::new("/"));
-                // An upgrade brings the server of another version.
+                // Accept `postgres` from any directory, because an upgrade runs a server of another
+                // version.
                 let is_server = bin_dir.is_some() && program.ends_with("postgres");
                 is_server
                     || is_same_path(program, binary)
@@ -134,14 +141,15 @@ impl ProcessInfo {
             }
             None => self.args.iter().any(|word| word == Path::new("fencer")),
         };
-        // The directory itself as an argument is a person's `--dir`. A path below it belongs to the
-        // agent.
+        // The directory itself as an argument comes from a user's `--dir` option, whereas the agent
+        // is given a path below it.
         let below = |path: &Path| path != dir && path.starts_with(dir);
         ours && (below(&self.working_dir) || self.args.iter().any(|word| below(word)))
     }
 }
 
-/// The kernel marks a program whose file was replaced, as a build does.
+/// Strips the suffix that the kernel appends to an executable's path after the file was replaced,
+/// for example by a build.
 fn strip_deleted_suffix(path: PathBuf) -> PathBuf {
     match path.as_os_str().as_bytes().strip_suffix(b" (deleted)") {
         Some(name) => PathBuf::from(std::ffi::OsStr::from_bytes(name)),

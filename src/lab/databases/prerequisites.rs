@@ -1,5 +1,5 @@
-//! What this machine must have before databases can be made: PostgreSQL's programs, and, for root,
-//! an ordinary user to run them as.
+//! Finds what this machine needs to run a lab's databases: the PostgreSQL binaries, optional tools
+//! and, if the lab runs as root, an unprivileged user for PostgreSQL.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,82 +9,83 @@ use regent_core::spec::TESTED_POSTGRES;
 
 use super::{CutoverOptions, DatabaseOptions, HaproxyMode, LabEngine, proxy};
 
-/// What the agents call; all of them come with the server's package.
+/// PostgreSQL binaries that the agents run. All of them come with the server package.
 const PROGRAMS: [&str; 5] = ["postgres", "initdb", "pg_ctl", "pg_basebackup", "pg_rewind"];
-/// Where Debian and its children put each version.
+/// Directory under which Debian and its derivatives install each PostgreSQL version.
 const DEBIAN_INSTALL_DIR: &str = "/usr/lib/postgresql";
-/// Names the programs of another version, for labs and for the tests of the engine.
+/// Environment variable that overrides the directory of the PostgreSQL binaries, for labs and for
+/// the engine's tests.
 const BIN_DIR_ENV: &str = "REGENT_POSTGRES_BIN";
-/// PostgreSQL refuses to run as root; packages make this user.
+/// System user that PostgreSQL packages create. A lab run by root uses it, because PostgreSQL
+/// refuses to run as root.
 const POSTGRES_USER: &str = "postgres";
-/// Newer versions' receivers and functions are used.
+/// Oldest supported major version. Regent relies on WAL receiver features and functions that older
+/// versions lack.
 const MIN_POSTGRES_VERSION: u32 = *TESTED_POSTGRES.start();
 
-/// What was found.
+/// The binaries and the system user that were found on this machine for the lab's databases.
 #[derive(Clone, Debug, Default)]
 pub struct Prerequisites {
-    /// Where PostgreSQL's programs are.
+    /// Directory of the PostgreSQL binaries.
     pub bin_dir: PathBuf,
-    /// The programs of the version that the lab can be upgraded to.
+    /// Directory of the binaries of the PostgreSQL version to upgrade to, if any.
     pub upgrade_bin_dir: Option<PathBuf>,
-    /// The user that runs them and owns their files; `None`: the user that runs the lab.
+    /// System user that runs PostgreSQL and owns its files, or `None` for the user that runs the
+    /// lab.
     pub owner: Option<SystemUser>,
-    /// HAProxy's program; `None`: none is wanted, or none is there.
+    /// Path of the HAProxy executable, or `None` if HAProxy is not requested or not installed.
     pub haproxy: Option<PathBuf>,
 }
 
-/// A user of the system.
+/// An operating system user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SystemUser {
-    /// Its name.
     pub name: String,
-    /// Its number.
     pub uid: u32,
-    /// Its group.
     pub gid: u32,
 }
 
-/// What is missing, and how to get it.
+/// A prerequisite of the lab that this machine lacks.
 #[derive(Debug, thiserror::Error)]
 pub enum PrerequisiteError {
-    /// No PostgreSQL.
+    /// No supported PostgreSQL version was found.
     #[error(
         "PostgreSQL {MIN_POSTGRES_VERSION} or newer was found neither on PATH nor in {DEBIAN_INSTALL_DIR}"
     )]
     NoPostgres,
-    /// No Valkey.
+    /// Neither Valkey nor Redis was found.
     #[error("neither valkey-server nor redis-server was found on PATH")]
     NoValkey,
-    /// The programs of a wanted version are missing.
+    /// The binaries of the requested major version were not found.
     #[error("PostgreSQL {0} was found neither on PATH nor in {DEBIAN_INSTALL_DIR}")]
     NoVersion(u32),
-    /// The lab would begin on the version that it is to be upgraded to, or on a later one.
+    /// No PostgreSQL version older than the upgrade target was found.
     #[error("cannot test an upgrade to PostgreSQL {0}, because no older version was found")]
     NoEarlierVersion(u32),
     /// A program that backups need is missing.
     #[error("{0} was not found on PATH")]
     NoBackupProgram(&'static str),
-    /// No HAProxy, and it is required.
+    /// HAProxy is required but was not found.
     #[error("HAProxy was found neither on PATH nor in /usr/sbin")]
     NoHaproxy,
     /// The lab runs as root, and there is no other user to run PostgreSQL as.
     #[error("PostgreSQL does not run as root, and there is no user {POSTGRES_USER:?}")]
     NoOwner,
-    /// The user cannot reach the lab.
+    /// PostgreSQL's system user cannot enter a directory on the path to the lab.
     #[error("the user {user:?} has no permission to enter the directory {}", at.display())]
     Closed {
-        /// The user.
+        /// Name of the system user.
         user: String,
-        /// The directory that is closed to this user.
+        /// The directory that the user cannot enter.
         at: PathBuf,
     },
 }
 
 impl Prerequisites {
-    /// Looks around.
+    /// Finds the binaries and the system user that the given options require.
     ///
     /// # Errors
-    /// [`GroundError`].
+    /// Returns a `PrerequisiteError` for the first missing prerequisite.
     pub fn detect(requested: &DatabaseOptions) -> Result<Self, PrerequisiteError> {
         if requested.engine == LabEngine::Valkey {
             regent_driver::valkey::find_server_binary(None)
@@ -133,10 +134,10 @@ impl Prerequisites {
         Ok(Self { bin_dir, upgrade_bin_dir, owner: Some(owner), haproxy })
     }
 
-    /// Whether PostgreSQL's user can get to `dir` (which exists).
+    /// Checks that PostgreSQL's system user can reach the existing directory `dir`.
     ///
     /// # Errors
-    /// Names the first directory on the way that is closed to it.
+    /// Reports the first directory on the path that the user cannot enter.
     pub fn check_dir_access(&self, dir: &Path) -> Result<(), PrerequisiteError> {
         let Some(owner) = &self.owner else { return Ok(()) };
         let mut way: Vec<&Path> = dir.ancestors().collect();
@@ -159,10 +160,11 @@ impl Prerequisites {
     }
 }
 
-/// The newest of Debian's versions with all programs, a tested one if possible; else the first place on PATH.
+/// Returns the binary directory of the newest complete Debian installation, preferring tested
+/// versions. Falls back to the first directory on `PATH` that has all the binaries.
 ///
-/// Debian first: on its machines only the clients' wrappers are on PATH, and a symbolic link there
-/// would hide where the rest is.
+/// Debian's directories come first because on Debian only client wrappers are on `PATH`, and a
+/// symbolic link there would hide the location of the other binaries.
 fn find_bin_dir(on_path: &[PathBuf], debian: &Path) -> Option<PathBuf> {
     let complete = |dir: &Path| PROGRAMS.iter().all(|program| dir.join(program).is_file());
     let versions = std::fs::read_dir(debian).into_iter().flatten().flatten();
@@ -176,8 +178,8 @@ fn find_bin_dir(on_path: &[PathBuf], debian: &Path) -> Option<PathBuf> {
     newest.or_else(|| on_path.iter().find(|dir| complete(dir)).cloned())
 }
 
-/// The programs of a major version: in the places of Debian and Red Hat, in that of `scripts/other-postgres`,
-/// or on PATH.
+/// Returns the binary directory of one major version. Searches the install locations of Debian, Red
+/// Hat and `scripts/other-postgres`, and then `PATH`.
 fn find_bin_dir_for_version(requested: u32, on_path: &[PathBuf]) -> Option<PathBuf> {
     let usual = [
         format!("{DEBIAN_INSTALL_DIR}/"),
@@ -196,7 +198,8 @@ fn major_version(bin_dir: &Path) -> Option<u32> {
     number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// The major version of these programs, if it is newer than the tested ones. A lab is the place to try it.
+/// Returns the major version of the binaries in `bin_dir` if it is newer than all tested versions.
+/// A lab allows such a version, so that users can try it.
 pub(super) fn untested_version(bin_dir: &Path) -> Option<u32> {
     major_version(bin_dir).filter(|major| major > TESTED_POSTGRES.end())
 }

@@ -1,4 +1,5 @@
-//! Making the databases of a lab whose nodes run, and starting again what died.
+//! Creates and starts the databases of a lab whose coordinators are already running. Also resumes
+//! frozen processes and restarts dead agents when the lab is healed.
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions, Permissions};
@@ -32,25 +33,27 @@ use crate::network::{self, Machine};
 use crate::process::{ProcessSignal, ProcessState};
 use crate::{ports, spawn};
 
-/// How long a new or mended lab may take until it has one primary and all standbys stream. Copies
-/// of an empty cluster take seconds, a rewind or a clone after a failover some more.
+/// Maximum time for a new or healed lab to get one primary with all standbys streaming. Cloning an
+/// empty database takes seconds, and a rewind or clone after a failover takes somewhat longer.
 pub const REDUNDANCY_TIMEOUT: Duration = Duration::from_secs(90);
-/// How often the lab says what it waits for.
+/// Minimum interval between progress messages while the lab waits.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// initdb syncs some 50 MB.
+/// Timeout for initializing a service. It is long because `initdb` syncs about 50 MB.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// A process that was killed is gone by then, or hangs in the kernel.
+/// Time to wait for a killed process to exit. A process that takes longer is stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Zones are letters, as with nodes.
+/// Maximum number of instances. Each has its own zone, and zones are named with single letters.
 const MAX_INSTANCES: u64 = 9;
-/// The password has letters and digits only, so that it needs no quotes.
+/// Length of generated passwords. They contain only letters and digits, so that they need no
+/// quoting.
 const PASSWORD_LENGTH: usize = 24;
 
-/// Makes the instances of a lab whose nodes are ready: files, certificates, declaration, the first
-/// data directory, agents; and waits until they are one primary with streaming standbys.
+/// Creates the instances of a lab whose coordinators are ready: files, certificates, service
+/// declaration, first data directory and agents. Then waits for one primary with streaming
+/// standbys.
 ///
 /// # Errors
-/// [`DatabaseError`]; what was started is in the lab's file.
+/// Returns a `DatabaseError`. Any started processes are recorded in the lab's state file.
 pub async fn create_databases(
     lab: &mut Lab,
     options: &DatabaseOptions,
@@ -62,10 +65,11 @@ pub async fn create_databases(
     start_instances(lab, &ground, report_progress).await
 }
 
-/// Makes the first data directory of each service that was laid out. A driver makes its own.
+/// Creates the data directory of each PostgreSQL service's first primary. For other engines, the
+/// driver creates the data.
 ///
 /// # Errors
-/// [`DatabaseError`].
+/// `regent agent init` could not be run, or failed.
 pub async fn init_first_primaries(
     lab: &Lab,
     report_progress: &(dyn Fn(String) + Sync),
@@ -79,10 +83,11 @@ pub async fn init_first_primaries(
     Ok(())
 }
 
-/// Makes what the instances need but their data: files, certificates, declaration.
+/// Creates everything that the instances need except their data: files, certificates and the
+/// service declaration.
 ///
 /// # Errors
-/// [`DatabaseError`]; what was made is in the lab's file.
+/// Returns a `DatabaseError`. Anything already created is recorded in the lab's state file.
 pub async fn prepare_instances(
     lab: &mut Lab,
     options: &DatabaseOptions,
@@ -127,11 +132,11 @@ pub async fn prepare_instances(
     Ok(())
 }
 
-/// Starts the agents of what was laid out, the first of which has its data and the passwords, and
-/// waits until they are one primary with streaming standbys.
+/// Starts the agents of the prepared instances, waits for one primary with streaming standbys, and
+/// starts the proxies. The first instance must already have its data and its password file.
 ///
 /// # Errors
-/// [`DatabaseError`]; what was started is in the lab's file.
+/// Returns a `DatabaseError`. Any started processes are recorded in the lab's state file.
 pub async fn start_instances(
     lab: &mut Lab,
     ground: &Prerequisites,
@@ -155,12 +160,13 @@ pub async fn start_instances(
         instances.len()
     ));
     wait_redundant(lab, REDUNDANCY_TIMEOUT, report_progress).await?;
-    // The proxies start last, because they would only ask in vain while the copies are made.
+    // Start the proxies last, because their health checks would only fail while the standbys are
+    // cloned.
     proxy::start(lab).await
 }
 
 fn instance_count_error(options: &DatabaseOptions) -> DatabaseError {
-    // A commit in quorum mode waits for another instance.
+    // Quorum mode needs two instances, because each commit waits for a standby.
     let least = if options.mode == regent_core::spec::ReplicationMode::Quorum { 2 } else { 1 };
     DatabaseError::Size { got: options.instances.total, least }
 }
@@ -225,7 +231,8 @@ fn plan_databases(
     })
 }
 
-/// Gives every instance a machine of its own in the lab's network, if it has one.
+/// Gives each instance its own machine in the lab's network. Does nothing if the lab has no network
+/// of its own.
 fn attach_to_network(lab: &mut Lab, databases: &mut LabDatabases) -> Result<(), DatabaseError> {
     let Some(network) = &mut lab.network else { return Ok(()) };
     for (at, instance) in (0..).zip(&mut databases.instances) {
@@ -249,19 +256,20 @@ fn generate_password() -> String {
         .collect()
 }
 
-/// PostgreSQL's user must get through to its directories.
+/// Makes the lab's directory traversable, and checks that PostgreSQL's system user can reach it.
 fn ensure_dir_access(lab: &Lab, ground: &Prerequisites) -> Result<(), DatabaseError> {
     if ground.owner.is_some() {
         let what = || format!("inspect {}", lab.dir.display());
         let mode = fs::metadata(&lab.dir).map_err(system_error(what()))?.permissions().mode();
-        // The lab's own directory may be made passable; what is above it is not ours.
+        // Change the permissions of the lab's own directory only. Its parent directories do not
+        // belong to the lab.
         fs::set_permissions(&lab.dir, Permissions::from_mode(mode | 0o011))
             .map_err(system_error(what()))?;
     }
     Ok(ground.check_dir_access(&lab.dir)?)
 }
 
-/// Directory, configuration and certificate of one instance.
+/// Creates the directory, certificate and agent configuration of one instance.
 fn create_instance_files(
     lab: &Lab,
     databases: &LabDatabases,
@@ -280,7 +288,7 @@ fn create_instance_files(
     );
     request.names = vec![instance.host.clone(), "localhost".to_owned()];
     pki::issue(&lab.pki_dir(), &request)?;
-    // PostgreSQL shows the same certificate, from files that its own user may read.
+    // PostgreSQL uses the agent's certificate, copied to files that its system user can read.
     let stem = format!("agent-{}+{}", databases.service, instance.id);
     let files = [(format!("{stem}.crt"), "crt"), (format!("{stem}.key"), "key")];
     for (from, what) in files.into_iter().chain([("bundle.crt".to_owned(), "ca")]) {
@@ -303,7 +311,7 @@ fn change_owner(path: &Path, owner: Option<&SystemUser>) -> Result<(), DatabaseE
     )))
 }
 
-/// Writes a file that only its owner may read, whatever was there.
+/// Creates a new file that only its owner may read. Fails if the file already exists.
 fn write_secret(path: &Path, text: &[u8]) -> Result<(), DatabaseError> {
     let what = || format!("write {}", path.display());
     let mut file = OpenOptions::new()
@@ -327,7 +335,7 @@ async fn declare(lab: &Lab, spec: &ServiceSpec) -> Result<(), DatabaseError> {
     let options = ClientOptions { timeout: Duration::from_secs(10), ..ClientOptions::default() };
     let message = |error: &dyn std::fmt::Display| DatabaseError::Declare(error.to_string());
     let client = Client::new(&lab.endpoints(), tls, options).map_err(|error| message(&error))?;
-    // A new cluster raises its feature level within a second.
+    // Other engines need a higher feature level, which a new cluster reaches within a second.
     let deadline = Instant::now() + INIT_TIMEOUT;
     while spec.engine != regent_core::spec::EngineKind::Postgres
         && Instant::now() < deadline
@@ -339,14 +347,16 @@ async fn declare(lab: &Lab, spec: &ServiceSpec) -> Result<(), DatabaseError> {
     Ok(())
 }
 
-/// `regent agent init`: initdb, Regent's roles, the client's role and database; closed and stopped.
+/// Runs `regent agent init`, which runs `initdb` and creates Regent's roles and the client's role
+/// and database. The server is left stopped, and configured to reject clients.
 async fn init(
     lab: &Lab,
     databases: &LabDatabases,
     first: &LabInstance,
 ) -> Result<(), DatabaseError> {
     let failed = |message: String| DatabaseError::Init { instance: first.id.clone(), message };
-    // The password is in a file, because every user of the machine can read arguments.
+    // Pass the password in a file, because every user of the machine can read command-line
+    // arguments.
     let secret = lab.dir.join("app-password");
     write_secret(&secret, databases.password.as_bytes())?;
     let admin: [OsString; 4] = [
@@ -368,7 +378,7 @@ async fn init(
         .kill_on_drop(true)
         .output();
     let ended = tokio::time::timeout(INIT_TIMEOUT, child).await;
-    // The password stays in the lab's own file only.
+    // Remove the temporary file, so that the password remains only in the lab's state file.
     fs::remove_file(&secret).map_err(system_error(format!("remove {}", secret.display())))?;
     let output = match ended {
         Ok(output) => output.map_err(system_error("run `regent agent init`"))?,
@@ -382,7 +392,8 @@ async fn init(
     Err(failed(lines.join(" | ")))
 }
 
-/// The standbys log in to the primary with the same passwords.
+/// Copies the password file to another instance, because standbys log in to the primary with the
+/// same passwords.
 fn copy_passfile(
     from: &LabInstance,
     to: &LabInstance,
@@ -398,10 +409,11 @@ fn save(lab: &Lab) -> Result<(), DatabaseError> {
     lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
 }
 
-/// Starts the agent of one instance, and writes its process down at once.
+/// Starts the agent of the instance with index `at`, and immediately records its process in the
+/// lab's state file.
 ///
 /// # Errors
-/// The system's.
+/// The process could not be started, or the state file could not be written.
 pub fn start_agent(lab: &mut Lab, at: usize) -> Result<(), DatabaseError> {
     let Some(instance) = lab.databases.as_ref().and_then(|all| all.instances.get(at)) else {
         return Ok(());
@@ -417,21 +429,22 @@ pub fn start_agent(lab: &mut Lab, at: usize) -> Result<(), DatabaseError> {
     save(lab)
 }
 
-/// What was done to instances to mend them.
+/// The agents, instances and proxies that were restarted or resumed to heal a lab.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RevivedProcesses {
-    /// Instances whose agents were dead and were started.
+    /// Instances whose dead agents were restarted.
     pub started_agents: Vec<String>,
-    /// Instances with frozen processes that were thawed.
+    /// Instances whose frozen processes were resumed.
     pub thawed_instances: Vec<String>,
-    /// Proxies that were dead and were started.
+    /// Dead proxies that were restarted.
     pub started_proxies: Vec<String>,
 }
 
-/// Thaws what is frozen and starts dead agents; PostgreSQL is theirs to start. Does not wait.
+/// Resumes frozen processes and restarts dead agents, which then start PostgreSQL themselves. Does
+/// not wait for the instances to become healthy.
 ///
 /// # Errors
-/// The system's.
+/// A process could not be signalled or started.
 pub fn revive(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
     let mut revived = RevivedProcesses::default();
     let instances = lab.databases.as_ref().map(|all| all.instances.clone()).unwrap_or_default();
@@ -451,8 +464,9 @@ pub fn revive(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
         if !frozen.is_empty() {
             revived.thawed_instances.push(instance.id.clone());
         }
-        // The kernel has ended what a host ran that was frozen for longer than its lease. The agent
-        // would end by itself, as soon as it finds that.
+        // If a host was frozen for longer than its lease, the kernel has killed everything except
+        // the agent. That agent would exit as soon as it noticed, so kill it now and start a new
+        // one.
         if let Some(left) = agent.take_if(|agent| is_alone && frozen.contains(agent)) {
             let what = || format!("stop the agent of {}", instance.id);
             left.signal(ProcessSignal::Kill).map_err(system_error(what()))?;
@@ -469,7 +483,7 @@ pub fn revive(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
     Ok(revived)
 }
 
-/// What the agents say went wrong last.
+/// Returns the latest problem that each agent reports, for the agents that have one.
 async fn agent_problems(lab: &Lab) -> Vec<String> {
     let seen = super::view(lab).await;
     let instances = seen.iter().flat_map(|seen| &seen.instances);
@@ -477,10 +491,10 @@ async fn agent_problems(lab: &Lab) -> Vec<String> {
     problems.map(|one| format!("the agent of {}: {}", one.id, one.problem)).collect()
 }
 
-/// Waits until the databases are one open primary with all others streaming from it.
+/// Waits until the databases have one healthy primary and all other instances stream from it.
 ///
 /// # Errors
-/// An agent died, or they are not so in time.
+/// An agent exited, or the timeout `within` expired.
 pub async fn wait_redundant(
     lab: &Lab,
     within: Duration,
@@ -505,7 +519,7 @@ pub async fn wait_redundant(
             let state = [why].into_iter().chain(agent_problems(lab).await).collect::<Vec<_>>();
             return Err(DatabaseError::NotReady { within, state: state.join("; ") });
         }
-        // Not each of the states on the way, which may change with every look.
+        // Rate-limit the progress messages, because the state may change with every poll.
         if why != last
             && reported_at
                 .is_none_or(|reported_at: Instant| reported_at.elapsed() >= PROGRESS_INTERVAL)

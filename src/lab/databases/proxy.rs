@@ -1,5 +1,6 @@
-//! HAProxy and Envoy in front of a lab's databases: each with one port for writes, one for reads.
-//! Processes of the lab like the others: started by it, named in its file, ended by pid.
+//! Runs HAProxy and Envoy in front of a lab's databases, each with one port for writes and one for
+//! reads. Like the lab's other processes, the proxies are recorded in the lab's state file and
+//! stopped by PID.
 
 use std::ffi::OsString;
 use std::fs;
@@ -18,43 +19,46 @@ use crate::process::{Process, ProcessSignal, ProcessState};
 use crate::spawn;
 use crate::writer::ClientTiming;
 
-/// How often an instance is asked whether it is primary: on loopback it costs next to nothing.
+/// Interval at which HAProxy checks whether an instance is the primary. Frequent checks are cheap
+/// on loopback.
 const CHECK_INTERVAL_MS: u64 = 50;
-/// Below half of the 1,024 files that an ordinary user's process may have.
+/// HAProxy's session limit. It stays below half of the 1,024 open files that an ordinary user's
+/// process may have.
 const MAX_SESSIONS: u32 = 400;
-/// Until the write port leads to the primary.
+/// How long to wait for a new proxy's write port to reach the primary.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// They end their sessions and themselves at once.
+/// Time that a proxy gets to exit. It is short because proxies close their sessions and exit
+/// immediately.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// Where packages put it; only root has these on PATH.
+/// Directories in which packages install HAProxy. Only root has them on `PATH`.
 const SBIN_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
 
 /// Whether a lab has HAProxy in front of its databases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HaproxyMode {
-    /// Where it is installed.
+    /// Run HAProxy if it is installed.
     #[default]
     Auto,
-    /// Always: without it there is no lab.
+    /// Always run HAProxy, and fail to create the lab if it is not installed.
     Require,
-    /// Never.
+    /// Never run HAProxy.
     Off,
 }
 
-/// What a proxy is.
+/// The proxy programs that a lab can run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProxyKind {
-    /// It asks the agents.
+    /// HAProxy, which finds the primary through health checks against the agents.
     #[default]
     Haproxy,
-    /// The nodes tell it.
+    /// Envoy, which receives its routes from the coordinators.
     Envoy,
 }
 
 impl ProxyKind {
     const ALL: [Self; 2] = [Self::Haproxy, Self::Envoy];
 
-    /// As people call it.
+    /// Returns the proxy's name for messages and file names.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Haproxy => "haproxy",
@@ -70,32 +74,32 @@ impl ProxyKind {
     }
 }
 
-/// A proxy of a lab, as kept in its file.
+/// A lab's proxy, as stored in the lab's state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxy {
-    /// What it is.
+    /// Whether this is HAProxy or Envoy.
     #[serde(default)]
     pub kind: ProxyKind,
-    /// The program.
+    /// Path of the proxy's executable.
     pub program: PathBuf,
-    /// Where clients write.
+    /// Listen address that leads to the primary.
     pub write: ListenAddress,
-    /// Where clients read.
+    /// Listen address for read-only clients.
     pub read: ListenAddress,
-    /// Its configuration.
+    /// Path of the proxy's configuration file.
     pub config: PathBuf,
-    /// Where its output goes.
+    /// Path of the proxy's log file.
     pub log: PathBuf,
-    /// The process that was started last; `None` before the first.
+    /// The most recently started process, or `None` if the proxy was never started.
     pub process: Option<Process>,
 }
 
-/// Where HAProxy listens.
+/// A host and port on which a proxy listens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenAddress {
-    /// Its address.
+    /// IP address to listen on.
     pub host: String,
-    /// Its port.
+    /// TCP port to listen on.
     pub port: u16,
 }
 
@@ -105,25 +109,26 @@ impl std::fmt::Display for ListenAddress {
     }
 }
 
-/// HAProxy as it is now.
+/// The current status of a proxy, for display.
 #[derive(Clone, Debug, Serialize)]
 pub struct ProxyView {
-    /// What its process does.
+    /// Whether the process is running, suspended or dead.
     pub life: ProcessState,
-    /// Its process; `None`: dead.
+    /// PID of the proxy, or `None` if it is dead.
     pub pid: Option<u32>,
     /// `host:port` where clients write.
     pub write: String,
     /// `host:port` where clients read.
     pub read: String,
-    /// Its configuration.
+    /// Path of the proxy's configuration file.
     pub config: PathBuf,
-    /// Where its output goes.
+    /// Path of the proxy's log file.
     pub log: PathBuf,
 }
 
 impl Proxy {
-    /// A proxy of the lab in `dir` that was never started.
+    /// Describes a proxy for the lab in `dir`, without starting it. `ports` are the write port and
+    /// the read port.
     pub fn new(kind: ProxyKind, program: PathBuf, dir: &Path, ports: [u16; 2]) -> Self {
         let [write, read] = ports.map(|port| ListenAddress { host: HOST.to_owned(), port });
         let config = match kind {
@@ -141,7 +146,7 @@ impl Proxy {
         }
     }
 
-    /// How it is now.
+    /// Returns the proxy's current status.
     pub fn view(&self) -> ProxyView {
         let life = self.process.as_ref().map_or(ProcessState::Dead, |process| process.state());
         ProxyView {
@@ -155,7 +160,7 @@ impl Proxy {
     }
 }
 
-/// HAProxy's program; `None`: it is not installed.
+/// Returns the path of the HAProxy executable, or `None` if it is not installed.
 pub fn haproxy_path() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     find_haproxy(std::env::split_paths(&path).chain(SBIN_DIRS.map(PathBuf::from)))
@@ -221,8 +226,9 @@ fn haproxy_config(databases: &LabDatabases, proxy: &Proxy) -> Result<String, Dat
     Ok(with_read_weights(&text))
 }
 
-/// Only an agent-check carries `read_weights`. The read servers get one beside their HTTP check, so the write
-/// port stays that of a plain `regent routes export`, which the benchmarks measure.
+/// Adds an HAProxy `agent-check` to each read server, because only that kind of check can carry
+/// `read_weights`. The write port stays as a plain `regent routes export` generates it, since the
+/// benchmarks measure that configuration.
 fn with_read_weights(text: &str) -> String {
     let (write, read) = text.split_at(text.rfind("\nlisten ").unwrap_or(text.len()));
     let weighted = |line: &str| match line.rsplit_once(" port ") {
@@ -236,11 +242,10 @@ fn with_read_weights(text: &str) -> String {
     write.to_owned() + &read.lines().map(weighted).collect::<String>()
 }
 
-/// Starts the lab's proxies, where it has some, and waits until their write ports lead to the
-/// primary.
+/// Starts the lab's proxies, if any, and waits until their write ports reach the primary.
 ///
 /// # Errors
-/// The system's; or one ended, or leads nowhere.
+/// Fails if a system call fails, or if a proxy exits or does not reach the primary in time.
 pub async fn start(lab: &mut Lab) -> Result<(), DatabaseError> {
     for kind in ProxyKind::ALL {
         start_one(lab, kind).await?;
@@ -274,11 +279,11 @@ fn launch(lab: &mut Lab, kind: ProxyKind) -> Result<(), DatabaseError> {
     let write = || format!("write {}", proxy.config.display());
     fs::write(&proxy.config, render_config(lab, databases, proxy)?)
         .map_err(system_error(write()))?;
-    // In the foreground, and one process: its pid is the one that was started.
+    // Run the proxy as a single foreground process, so that the recorded PID is the proxy's own.
     let words: Vec<OsString> = match kind {
         ProxyKind::Haproxy => vec!["-db".into(), "-f".into(), proxy.config.clone().into()],
-        // With hot restart, Envoy restarts without a gap, but also ends together with the process
-        // that started it.
+        // Hot restart is disabled because it makes Envoy exit together with the process that
+        // started it.
         ProxyKind::Envoy => {
             let flags = ["--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"];
             let config = ["-c".into(), proxy.config.clone().into()];
@@ -298,10 +303,10 @@ fn launch(lab: &mut Lab, kind: ProxyKind) -> Result<(), DatabaseError> {
     lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
 }
 
-/// Thaws or starts the lab's proxies where they need it; which were started.
+/// Resumes suspended proxies and restarts dead ones. Returns the names of the restarted proxies.
 ///
 /// # Errors
-/// As [`start`].
+/// Fails for the same reasons as `start`.
 pub async fn revive(lab: &mut Lab) -> Result<Vec<String>, DatabaseError> {
     let mut started = Vec::new();
     for kind in ProxyKind::ALL {
@@ -322,10 +327,10 @@ pub async fn revive(lab: &mut Lab) -> Result<Vec<String>, DatabaseError> {
     Ok(started)
 }
 
-/// Ends them; how many there were.
+/// Stops the lab's proxies, and returns how many were alive.
 ///
 /// # Errors
-/// The system's.
+/// Fails if a process cannot be stopped.
 pub async fn stop_all(databases: &LabDatabases) -> Result<usize, DatabaseError> {
     let mut ended = 0;
     for kind in ProxyKind::ALL {

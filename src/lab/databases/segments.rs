@@ -1,10 +1,12 @@
-//! The shared memory that a killed PostgreSQL server leaves in the machine.
+//! Removes the shared memory that a killed PostgreSQL server leaves behind.
 //!
-//! Only the next start on the same data directory removes it, and a lab or a test may have no next
-//! start. A dead server's segments do not say whose they are, so they are noted while it runs.
+//! PostgreSQL removes it only at the next start on the same data directory, which may never happen
+//! in a lab or test. Segments do not identify their owner, so they are recorded while the server
+//! runs.
 //!
-//! The System V segment keeps a second postmaster off the data directory. It must never be removed
-//! while a process is attached. `tests/support` includes this file, so it uses only `std`.
+//! The System V segment is never removed while a process is attached, because it keeps a second
+//! postmaster out of the data directory. This file uses only `std`, because `tests/support`
+//! includes it.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +17,8 @@ const POSIX_SHM_PREFIX: &str = "/dev/shm/PostgreSQL.";
 /// How long the processes of a killed server may take to detach.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The shared memory of one start of a server. The system reuses keys and names, so each has a second mark.
+/// Identifies the shared memory of one run of a PostgreSQL server. Keys and file names get reused,
+/// so the key is paired with the segment id, and the control segment with its inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segments {
     key: u32,
@@ -26,7 +29,8 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// What the postmaster `pid` has mapped. `None`: the process has no System V segment.
+    /// Returns the segments that the postmaster `pid` has mapped, or `None` if it has no System V
+    /// segment.
     pub fn of_postmaster(pid: u32) -> Option<Self> {
         let maps = fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
         let mapped = |prefix: &str, radix| {
@@ -42,19 +46,19 @@ impl Segments {
         Some(Self { key, id, control, inode })
     }
 
-    /// The System V segment that the text of a `postmaster.pid` names.
+    /// Parses the System V segment's key and id from the contents of `postmaster.pid`.
     pub fn of_lock_file(text: &str) -> Option<Self> {
         let (key, id) = text.lines().nth(6)?.trim().split_once(' ')?;
         let key = key.parse::<u64>().ok()? as u32;
         Some(Self { key, id: id.trim().parse().ok()?, control: 0, inode: 0 })
     }
 
-    /// A file name that [`Segments::named`] reads.
+    /// Encodes the segment identifiers as a file name.
     pub fn file_name(&self) -> String {
         format!("{}-{}-{}-{}", self.key, self.id, self.control, self.inode)
     }
 
-    /// The reverse of [`Segments::name`].
+    /// Decodes a file name produced by `Segments::file_name`.
     pub fn from_file_name(name: &str) -> Option<Self> {
         let [key, id, control, inode] = name.split('-').collect::<Vec<_>>()[..] else {
             return None;
@@ -63,8 +67,8 @@ impl Segments {
         Some(Self { key, id, control: control.parse().ok()?, inode: inode.parse().ok()? })
     }
 
-    /// Removes what is left, unless the server still runs. Most segments are gone already, so errors
-    /// say nothing.
+    /// Removes the remaining segments, unless the server is still running. Errors are ignored,
+    /// because most segments are already gone.
     pub fn free(&self) {
         let deadline = Instant::now() + DETACH_TIMEOUT;
         while self.attached_count().is_some_and(|count| count > 0) {
@@ -87,7 +91,8 @@ impl Segments {
         }
     }
 
-    /// How many processes use the System V segment. `None`: it is gone.
+    /// Returns the number of processes attached to the System V segment, or `None` if the segment
+    /// is gone.
     fn attached_count(&self) -> Option<u64> {
         let own = [self.key.cast_signed().to_string(), self.id.to_string()];
         fs::read_to_string("/proc/sysvipc/shm").ok()?.lines().find_map(|line| {
@@ -97,13 +102,15 @@ impl Segments {
     }
 }
 
-/// The segments in use that a control segment lists: `dsm_control_header` in PostgreSQL's `dsm.c`.
+/// Returns the numbers of the segments in use that a control segment lists. The layout is
+/// `dsm_control_header` in PostgreSQL's `dsm.c`.
 fn parse_control_segment(control: &[u8]) -> Option<Vec<u32>> {
     const MAGIC: u32 = 0x9a50_3d32;
     let word = |at: usize| Some(u32::from_ne_bytes(*control.get(at..)?.first_chunk()?));
     word(0).filter(|magic| *magic == MAGIC)?;
     let (count, capacity) = (word(4)? as usize, word(8)? as usize);
-    // The size of an item depends on the version. The header has fewer bytes than there are items.
+    // The item size depends on the PostgreSQL version. Division yields it, because the header has
+    // fewer bytes than there are items.
     let (size, header) = (control.len().checked_div(capacity)?, control.len() % capacity);
     let items = (0..count.min(capacity)).map(|nth| header + nth * size);
     // An item begins with the segment's number and its count of references.

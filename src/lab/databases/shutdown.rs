@@ -1,4 +1,5 @@
-//! Ending the databases: agents, then fencers, then whatever is left of PostgreSQL.
+//! Stops the databases of a lab: first the proxies and agents, then the database servers, and
+//! finally any remaining processes.
 
 use std::time::{Duration, Instant};
 
@@ -6,22 +7,22 @@ use super::{DatabaseError, LabInstance, owned, proxy, system_error};
 use crate::layout::Lab;
 use crate::process::{Process, ProcessSignal};
 
-/// How long an agent may take to end once it is told.
+/// Time that an agent gets to exit after it is asked to stop.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an immediate shutdown may take.
+/// Time that a server gets for an immediate shutdown.
 const IMMEDIATE_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long killed processes may take to be gone.
+/// Time that killed processes get to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ends proxies and everything of all instances; says how many agents and proxies there were.
-/// It frees their shared memory, and removes no file of the lab.
+/// Stops the proxies and all processes of all instances, and frees their shared memory. Removes
+/// none of the lab's files. Returns the number of agents and proxies that were running.
 ///
 /// # Errors
-/// A process could not be ended.
+/// A process could not be stopped.
 pub async fn stop_all(lab: &Lab) -> Result<usize, DatabaseError> {
     let Some(databases) = &lab.databases else { return Ok(0) };
     let agents = databases.instances.iter().map(stop_agent);
-    // The proxies end before the databases, because they would log the end of each one.
+    // Stop the proxies first. Otherwise they would log the loss of each database.
     let mut count = proxy::stop_all(databases).await?;
     for ended in futures::future::join_all(agents).await {
         count += usize::from(ended?);
@@ -35,8 +36,8 @@ pub async fn stop_all(lab: &Lab) -> Result<usize, DatabaseError> {
     Ok(count)
 }
 
-/// Tells the servers of an instance to quit, and waits for them. A server that does not end in time
-/// is killed later.
+/// Requests an immediate shutdown of an instance's servers, and waits for them. A server that does
+/// not exit in time is killed later.
 async fn shut_down_servers(lab: &Lab, instance: &LabInstance) {
     let servers = owned::quit_postmasters(lab, instance);
     let deadline = Instant::now() + IMMEDIATE_SHUTDOWN_TIMEOUT;
@@ -54,9 +55,9 @@ async fn stop_agent(instance: &LabInstance) -> Result<bool, DatabaseError> {
     Ok(true)
 }
 
-/// Kills what an agent leaves behind on purpose: its fencer, and with it PostgreSQL. It repeats
-/// until no process is left, because without a PID namespace the end of the fencer does not end
-/// what it started.
+/// Kills the processes that an exiting agent deliberately leaves running: its fencer and
+/// PostgreSQL. Repeats until no process is left, because without a PID namespace, killing the
+/// fencer does not kill its children.
 async fn kill_remaining_processes(lab: &Lab, instance: &LabInstance) -> Result<(), DatabaseError> {
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {

@@ -1,5 +1,6 @@
-//! How the databases are now: processes from `/proc` and the agents' own notes, roles from the
-//! agents' HTTP ports, replication from the primary itself.
+//! Reports the current status of a lab's databases. Process information comes from `/proc` and the
+//! agents' status files, roles from the agents' HTTP endpoints, and replication state from the
+//! primary.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,86 +15,86 @@ use crate::layout::Lab;
 use crate::process::ProcessState;
 use crate::writer::DatabaseAccess;
 
-/// How long an agent may take to answer.
+/// Timeout for a status request to an agent or a database server.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// The databases as they are now: the part of a lab's object that only labs with databases have.
+/// Current status of a lab's databases. Only labs with databases have this part of the status
+/// output.
 #[derive(Clone, Debug, Serialize)]
 pub struct DatabasesView {
-    /// Its engine.
     pub engine: LabEngine,
     /// The service's name.
     pub service: String,
-    /// What was declared of it.
+    /// The policy that the lab declared for the service.
     pub policy: PolicyView,
-    /// The instances.
     pub instances: Vec<InstanceView>,
-    /// A role that may log in.
+    /// Database role that clients log in as.
     pub user: String,
-    /// Its password.
+    /// Password of the client role.
     pub password: String,
-    /// Its database.
+    /// Database that clients connect to.
     pub dbname: String,
-    /// HAProxy in front of them; `None`: clients name every instance.
+    /// Status of the HAProxy in front of the instances. If `None`, clients list every instance in
+    /// their connection string.
     pub haproxy: Option<ProxyView>,
-    /// Envoy in front of them.
+    /// Status of the Envoy proxy in front of the instances, if any.
     pub envoy: Option<ProxyView>,
 }
 
-/// What the lab declares of its service; the rest are the mode's defaults.
+/// The main policy settings that the lab declares for its service.
 #[derive(Clone, Debug, Serialize)]
 pub struct PolicyView {
-    /// `lease` or `quorum`.
+    /// Replication mode: `lease` or `quorum`.
     pub mode: &'static str,
-    /// The primary's lease.
+    /// TTL of the primary's lease, in milliseconds.
     pub ttl_ms: u64,
-    /// Least time between two automatic failovers: none in a lab.
+    /// Minimum time between two automatic failovers. Always zero in a lab.
     pub failover_cooldown_ms: u64,
-    /// What may be lost without the end of the service: `zone` or `instance`.
+    /// The failure that the service must survive: the loss of a `zone` or of an `instance`.
     pub survive: &'static str,
 }
 
-/// One instance as it is now.
+/// Current status of one database instance.
 #[derive(Clone, Debug, Serialize)]
 pub struct InstanceView {
-    /// Its name.
+    /// Name of the instance, such as `pg1`.
     pub id: String,
-    /// Its zone.
     pub zone: String,
-    /// `primary`, `standby`, or what else its agent says. Empty if the agent is dead or says
-    /// nothing.
+    /// Role that the agent reports, such as `primary` or `standby`. Empty if the agent is dead or
+    /// reports no role.
     pub role: String,
-    /// Its agent says that it may be used in its role.
+    /// True if the agent's health endpoint reports that the instance is usable as a primary or a
+    /// standby.
     pub healthy: bool,
-    /// Clients may write (the agent's word).
+    /// True if the agent reports that the instance accepts writes from clients.
     pub open: bool,
-    /// Its end is certain when its lease is (the agent's word).
+    /// True if the agent reports that the fencer is guaranteed to kill the server when the lease
+    /// expires.
     pub armed: bool,
-    /// The epoch it acts under, as its agent writes it.
+    /// The instance's current epoch, copied from the agent's status file.
     pub epoch: Value,
-    /// Where clients reach it.
+    /// Host address at which clients reach the instance.
     pub host: String,
     /// Port for clients.
     pub port: u16,
-    /// `host:port` where its agent answers HTTP.
+    /// Address (`host:port`) of the agent's HTTP endpoint.
     pub http: String,
-    /// PostgreSQL's data.
     pub data_dir: PathBuf,
-    /// What the agent's process does.
+    /// Whether the agent process is running, frozen or dead.
     pub agent: ProcessState,
-    /// The agent; `None`: dead.
+    /// Process id of the agent, or `None` if it is dead.
     pub agent_pid: Option<u32>,
-    /// The fencer; `None`: dead.
+    /// Process id of the fencer (the watchdog process), or `None` if it is dead.
     pub fencer_pid: Option<u32>,
-    /// PostgreSQL's first process; `None`: dead.
+    /// Process id of the postmaster, or `None` if it is dead.
     pub postmaster_pid: Option<u32>,
-    /// What went wrong last, in the agent's words; empty: nothing.
+    /// The latest problem that the agent reported, or an empty string if there is none.
     pub problem: String,
-    /// Where the agent's output goes.
+    /// Path of the agent's log file.
     pub log: PathBuf,
 }
 
-/// What an agent writes down about itself, whenever it changes.
+/// Content of `status.json`, which an agent rewrites whenever its status changes.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct StatusFile {
@@ -108,7 +109,7 @@ struct StatusFile {
 }
 
 impl LabDatabases {
-    /// What the lab declares.
+    /// Returns the main policy settings that the lab declares for its service.
     pub fn policy(&self) -> PolicyView {
         PolicyView {
             mode: mode_name(self.mode),
@@ -118,7 +119,7 @@ impl LabDatabases {
         }
     }
 
-    /// How its clients log in.
+    /// Returns the parameters with which clients connect directly to the instances.
     pub fn access(&self) -> DatabaseAccess {
         DatabaseAccess {
             hosts: self.instances.iter().map(|one| (one.host.clone(), one.port)).collect(),
@@ -130,17 +131,19 @@ impl LabDatabases {
         }
     }
 
-    /// How its clients log in through HAProxy's write port; `None`: the lab has no HAProxy.
+    /// Returns the parameters for connecting through HAProxy's write port, or `None` if the lab has
+    /// no HAProxy.
     pub fn through_haproxy(&self) -> Option<DatabaseAccess> {
         self.haproxy.as_ref().map(|proxy| self.through_proxy(proxy))
     }
 
-    /// The same through Envoy's.
+    /// Returns the parameters for connecting through Envoy's write port, or `None` if the lab has
+    /// no Envoy.
     pub fn through_envoy(&self) -> Option<DatabaseAccess> {
         self.envoy.as_ref().map(|proxy| self.through_proxy(proxy))
     }
 
-    /// How its clients log in through the write port of one of its proxies.
+    /// Returns the parameters for connecting through the write port of `proxy`.
     pub(super) fn through_proxy(&self, proxy: &Proxy) -> DatabaseAccess {
         let write = &proxy.write;
         DatabaseAccess { write_proxy: Some((write.host.clone(), write.port)), ..self.access() }
@@ -153,7 +156,7 @@ impl LabDatabases {
 }
 
 impl DatabasesView {
-    /// The one instance that is primary, open and healthy.
+    /// Returns the healthy primary, or `None` if there is none or more than one.
     pub fn primary(&self) -> Option<&InstanceView> {
         let mut primaries = self.instances.iter().filter(|one| one.is_primary());
         primaries.next().filter(|_| primaries.next().is_none())
@@ -161,18 +164,18 @@ impl DatabasesView {
 }
 
 impl InstanceView {
-    /// A primary that may be used.
+    /// True if the instance is a healthy primary.
     pub fn is_primary(&self) -> bool {
         self.healthy && self.role == "primary"
     }
 
-    /// A standby that may be used.
+    /// True if the instance is a healthy standby.
     pub fn is_standby(&self) -> bool {
         self.healthy && self.role == "standby"
     }
 }
 
-/// A mode as people write it.
+/// Returns the name of a replication mode as users write it.
 pub const fn mode_name(mode: ReplicationMode) -> &'static str {
     match mode {
         ReplicationMode::Lease => "lease",
@@ -180,7 +183,8 @@ pub const fn mode_name(mode: ReplicationMode) -> &'static str {
     }
 }
 
-/// Looks at every instance at once; `None` for a lab without databases.
+/// Inspects all instances concurrently, and returns their status. Returns `None` for a lab without
+/// databases.
 pub async fn view(lab: &Lab) -> Option<DatabasesView> {
     let databases = lab.databases.as_ref()?;
     let inspections = databases.instances.iter().map(|instance| inspect_instance(lab, instance));
@@ -213,7 +217,8 @@ async fn inspect_instance(lab: &Lab, instance: &LabInstance) -> InstanceView {
     let role = match (is(&primary), is(&replica)) {
         (true, _) => "primary".to_owned(),
         (false, true) => "standby".to_owned(),
-        // Neither: the role that the agent wrote down last, if the agent is not dead.
+        // Neither health check passed, so use the role in the status file, unless the agent is
+        // dead.
         _ => reported.role.filter(|_| agent != ProcessState::Dead).unwrap_or_default(),
     };
     let pid = |pid: Option<i64>| {
@@ -242,17 +247,18 @@ async fn inspect_instance(lab: &Lab, instance: &LabInstance) -> InstanceView {
     }
 }
 
-/// Nothing, when there is no file or a half-written one: the next look sees the rest.
+/// Reads the agent's status file. Returns default values if the file is missing or partly written;
+/// a later poll will see the complete file.
 fn read_status_file(instance: &LabInstance) -> StatusFile {
     let text = std::fs::read(instance.status_file()).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-/// What is missing until one primary is open and all others stream from it, in the sync set where
-/// there is one. `Ok` when nothing is missing.
+/// Checks that each service has one healthy primary and that all other instances stream, as
+/// synchronous standbys where the mode requires it. Returns the status if so.
 ///
 /// # Errors
-/// In words, for people.
+/// Returns a message that describes what is not yet ready.
 pub async fn check_redundancy(lab: &Lab) -> Result<DatabasesView, String> {
     let databases = lab.databases.as_ref().ok_or("the test cluster has no databases")?;
     let seen = view(lab).await.ok_or("the test cluster has no databases")?;
@@ -279,13 +285,14 @@ pub async fn check_redundancy(lab: &Lab) -> Result<DatabasesView, String> {
     Ok(seen)
 }
 
-/// The same for one service whose instances are all healthy.
+/// Checks that the standbys of one service stream, and are synchronous where required. All of the
+/// service's instances must be healthy.
 async fn check_replication(databases: &LabDatabases, seen: &DatabasesView) -> Result<(), String> {
     let Some(primary) = seen.primary() else {
         return Err("no instance, or more than one, is primary".to_owned());
     };
     if !databases.engine.is_postgres() {
-        // Such a standby is healthy only while it streams.
+        // A driver-managed standby is healthy only while it streams, so no further check is needed.
         return Ok(());
     }
     let others: Vec<&str> =
@@ -296,7 +303,7 @@ async fn check_replication(databases: &LabDatabases, seen: &DatabasesView) -> Re
         .replication_status(at, REQUEST_TIMEOUT)
         .await
         .map_err(|error| format!("cannot query {}: {error}", primary.id))?;
-    // A standby of another region may be a relay.
+    // A standby in another region may feed further standbys through cascading replication.
     for (other, one) in databases.instances.iter().enumerate() {
         if streams < others.len() && one.region != databases.instances[at].region {
             streams += access
@@ -308,11 +315,11 @@ async fn check_replication(databases: &LabDatabases, seen: &DatabasesView) -> Re
     if streams < others.len() {
         return Err(format!("{streams} of {} standbys stream from {}", others.len(), primary.id));
     }
-    // Over regions, only standbys in the primary's acknowledge.
+    // In a multi-region service, only the standbys in the primary's region are synchronous.
     let region = |id: &str| {
         databases.instances.iter().find(|one| one.id == id).map(|one| one.region.as_str())
     };
-    // The name of a stream may have a tag after a colon.
+    // A standby's replication name may end with a colon and a tag.
     let is_listed = |id: &str| ['"', ':'].iter().any(|end| names.contains(&format!("\"{id}{end}")));
     let missing: Vec<&str> = others
         .into_iter()

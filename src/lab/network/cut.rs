@@ -1,8 +1,8 @@
-//! Cutting links and mending them: a set of ordered pairs of addresses on the switch, whose packets
-//! are dropped, those of open connections too.
+//! Creates and heals network partitions in a lab. The switch keeps a set of (source, destination)
+//! address pairs and drops their packets, including those of open connections.
 //!
-//! Addresses are still found (ARP passes): what is cut looks like a silent machine behind a router,
-//! the worst case. Without that, connections would fail after three seconds by themselves.
+//! ARP still passes, so a partitioned machine looks like a silent host behind a router, which is
+//! the worst case. Otherwise connections would fail by themselves after three seconds.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,27 +11,28 @@ use serde::Serialize;
 
 use super::{Network, NetworkError, netns};
 
-/// One direction that is cut.
+/// A source and a destination address between which packets are dropped, in that direction only.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct BlockedPath {
     /// The sender of the packets.
     pub from: Ipv4Addr,
-    /// Their receiver.
+    /// The receiver of the packets.
     pub to: Ipv4Addr,
 }
 
-/// What to cut.
+/// Describes a network partition to create.
 #[derive(Clone, Debug, Default)]
 pub struct Cut {
     /// The machines to cut off: one machine, a zone, or `client`.
     pub who: String,
     /// The machines that they are cut off from. Empty: all others.
     pub from: Vec<String>,
-    /// Only the packets that they send are dropped. They still hear the others.
+    /// If true, only the packets that the machines in `who` send are dropped, and they still
+    /// receive packets.
     pub one_way: bool,
 }
 
-/// The rule that drops what is in the set.
+/// Installs the nftables rule that drops packets between the address pairs in the set `cut`.
 pub(super) fn install_drop_rule(switch: &str) -> Result<(), NetworkError> {
     let script = "table bridge regent {\n\
                   set cut { type ipv4_addr . ipv4_addr; }\n\
@@ -43,10 +44,10 @@ pub(super) fn install_drop_rule(switch: &str) -> Result<(), NetworkError> {
 }
 
 impl Network {
-    /// Cuts, all directions at the same instant; says which.
+    /// Creates the network partitions atomically, and returns the blocked directions.
     ///
     /// # Errors
-    /// A name is not known, or the switch refused.
+    /// Fails if a name is unknown or `nft` fails.
     pub fn cut(&self, cuts: &[Cut]) -> Result<Vec<BlockedPath>, NetworkError> {
         let mut pairs = BTreeSet::new();
         for cut in cuts {
@@ -58,16 +59,16 @@ impl Network {
         }
         let elements: Vec<String> =
             pairs.iter().map(|pair| format!("{} . {}", pair.from, pair.to)).collect();
-        // One command is one transaction: no packet sees half of the cut.
+        // A single `nft` command is atomic, so no packet sees a partly applied partition.
         let script = format!("add element bridge regent cut {{ {} }}\n", elements.join(", "));
         netns::nft("create the network partition", &self.namespace_of("switch"), &script)?;
         Ok(pairs)
     }
 
-    /// Mends everything that was cut.
+    /// Removes all network partitions and packet drop rules.
     ///
     /// # Errors
-    /// The switch refused.
+    /// Fails if `nft` fails.
     pub fn heal(&self) -> Result<(), NetworkError> {
         let script =
             "flush set bridge regent cut\nadd table bridge drops\ndelete table bridge drops\n";
@@ -75,11 +76,11 @@ impl Network {
             .map(|_| ())
     }
 
-    /// Drops `percent` of the packets of these cuts, under a name of its own. Cuts with names can
-    /// overlap, and each ends by itself: [`Network::stop_dropping`].
+    /// Drops `percent` of the packets that cross these partitions, using a rule called `name`.
+    /// Named rules can overlap, and `Network::stop_dropping` removes each separately.
     ///
     /// # Errors
-    /// A name is not known, or the switch refused.
+    /// Fails if a machine name is unknown or `nft` fails.
     pub fn drop_packets(&self, name: &str, cuts: &[Cut], percent: u8) -> Result<(), NetworkError> {
         let mut pairs = BTreeSet::new();
         for cut in cuts {
@@ -102,10 +103,10 @@ impl Network {
         netns::nft("drop packets", &self.namespace_of("switch"), &script).map(|_| ())
     }
 
-    /// Ends [`Network::drop_packets`], and returns how many packets it has dropped.
+    /// Removes a rule added by `Network::drop_packets`, and returns how many packets it dropped.
     ///
     /// # Errors
-    /// The switch refused.
+    /// Fails if `nft` fails.
     pub fn stop_dropping(&self, name: &str) -> Result<u64, NetworkError> {
         let (what, switch) = ("stop dropping packets", self.namespace_of("switch"));
         let listed = netns::nft(what, &switch, &format!("list chain bridge drops {name}\n"))?;
@@ -124,7 +125,7 @@ impl Network {
             from.extend(self.machines.iter().map(|one| (one.name.clone(), one.address)));
             from.extend(self.resolve_machines(super::CLIENT_NAME)?);
         }
-        // Within a zone that is cut as a whole everything goes on.
+        // Machines on the same side of the partition, such as one zone, can still reach each other.
         from.retain(|other| !who.contains(other));
         let one_way = who.iter().flat_map(|(_, one)| from.iter().map(|(_, other)| (*one, *other)));
         let mut pairs: Vec<BlockedPath> =

@@ -1,11 +1,11 @@
-//! Distance: the cable of a machine or of a whole region gets a delay and loses packets.
+//! Adds latency and packet loss to the link of a machine or of a whole region.
 //!
 //! ```text
 //!  machine ──veth── pg1 ─ near bridge ─ tap ─ vde_switch ─ wirefilter ─ vde_switch ─ tap ─ bridge
 //! ```
 //!
-//! Many kernels lack netem, so the programs of VDE carry the packets. They run in the switch's namespace,
-//! and end with it.
+//! Many kernels lack netem, so the packets pass through the programs of VDE (Virtual Distributed
+//! Ethernet). These run in the switch's namespace, and are stopped when the network is removed.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,26 +16,26 @@ use nix::unistd::Pid;
 
 use super::{CLIENT_NAME, Network, NetworkError, netns, system_error};
 
-/// The bridge in the middle.
+/// Name of the central bridge, which connects the regions.
 const HUB: &str = "bridge";
-/// The longest name of a link that Linux allows.
+/// Maximum length of a network interface name on Linux.
 const MAX_LINK_NAME: usize = 15;
 
-/// A cable.
+/// The latency and packet loss of a simulated link.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LinkQuality {
-    /// To the switch and back.
+    /// Round-trip time between the machine and the switch.
     pub round_trip: Duration,
-    /// Packets of a hundred that are lost, in each direction.
+    /// Percentage of packets lost in each direction.
     pub loss_percent: f64,
 }
 
 impl LinkQuality {
-    /// A cable that neither delays nor loses anything.
+    /// A link without latency or packet loss.
     pub const PERFECT: Self = Self { round_trip: Duration::ZERO, loss_percent: 0.0 };
 }
 
-/// Whether the programs that delay packets are there.
+/// Checks that the VDE programs that delay packets are installed.
 pub(super) fn check_vde_installed() -> Result<(), NetworkError> {
     for program in ["vde_switch", "wirefilter"] {
         if netns::find_program(program).is_none() {
@@ -46,7 +46,8 @@ pub(super) fn check_vde_installed() -> Result<(), NetworkError> {
 }
 
 impl Network {
-    /// Makes a bridge for each region that is away from the middle, and moves the caller into the first.
+    /// Creates a bridge for each region that has latency to the central bridge, and connects the
+    /// host's clients to the first region.
     pub(super) fn create_region_bridges(&self) -> Result<(), NetworkError> {
         let switch = self.namespace_of("switch");
         for (at, region) in self.regions.iter().enumerate() {
@@ -86,10 +87,11 @@ impl Network {
         at.and_then(|at| self.remote_region_bridge(at)).unwrap_or_else(|| HUB.to_owned())
     }
 
-    /// Gives every machine that `word` means this cable, in place of the one that it has.
+    /// Sets the latency and packet loss of every machine that `word` refers to, and returns the
+    /// names of those machines.
     ///
     /// # Errors
-    /// A name is not known, VDE is not installed, or the switch refused.
+    /// Fails if the name is unknown, VDE is not installed, or a network command fails.
     pub fn set_link_quality(
         &self,
         word: &str,
@@ -116,7 +118,7 @@ impl Network {
         netns::ip(&what, Some(&switch), &format!("link set {machine} master {bridge}\n"))
     }
 
-    /// Joins two bridges by a line.
+    /// Connects two bridges through a link with the given latency and packet loss.
     fn connect_bridges(
         &self,
         what: &str,
@@ -135,7 +137,7 @@ impl Network {
             netns::run(what, Some(&switch), "vde_switch", &words, "")?;
         }
         let ends = format!("{}:{}", path("near"), path("far"));
-        // Half of it for each direction.
+        // Each direction gets half of the round-trip time.
         let delay = (line.round_trip.as_micros() / 2).div_ceil(1_000).to_string();
         let loss = line.loss_percent.to_string();
         let (manage, pid) = (path("manage"), path("wire.pid"));
@@ -152,7 +154,7 @@ impl Network {
         netns::ip(what, Some(&switch), &script)
     }
 
-    /// Takes the line of a machine away, if it has one, and plugs the machine into the switch again.
+    /// Removes a machine's slow link, if any, and reconnects the machine directly to the switch.
     fn remove_slow_link(&self, machine: &str) -> Result<(), NetworkError> {
         let (dir, switch) = (self.link_sockets_dir(machine), self.namespace_of("switch"));
         if !dir.exists() {
@@ -173,7 +175,7 @@ impl Network {
         std::fs::remove_dir_all(&dir).map_err(|source| system_error(&what, source))
     }
 
-    /// Ends the programs of all lines.
+    /// Kills the VDE processes of all slow links and removes their sockets.
     pub(super) fn stop_slow_links(&self) -> io::Result<()> {
         for pid in self.vde_pids() {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -184,7 +186,7 @@ impl Network {
         }
     }
 
-    /// The processes in the switch's namespace: the programs of lines, and no other.
+    /// Returns the PIDs in the switch's namespace, where only the VDE programs run.
     fn vde_pids(&self) -> Vec<i32> {
         let said = netns::ip_output(
             "list the processes of the slow links",
@@ -193,7 +195,8 @@ impl Network {
         said.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
     }
 
-    /// Sockets have short paths only, and the lab's directory may have a long one.
+    /// Returns the directory for VDE's sockets. It is under `/run` because the lab's own path may
+    /// exceed the length limit of a Unix socket path.
     fn sockets_dir(&self) -> PathBuf {
         PathBuf::from("/run").join(&self.id)
     }
@@ -203,7 +206,7 @@ impl Network {
     }
 }
 
-/// The name of a link of a machine's line.
+/// Returns the name of one network interface of a machine's slow link.
 fn interface_name(side: &str, machine: &str) -> String {
     let mut name = format!("{side}-{machine}");
     name.truncate(MAX_LINK_NAME);

@@ -1,5 +1,6 @@
-//! A network of the lab's own, so that links can be cut for real: every node and every instance is a
-//! *machine* with its own network namespace, address and ports, all on one switch.
+//! A private virtual network for a lab, in which real network partitions can be created. Every
+//! coordinator and every instance is a *machine* with its own network namespace, address and ports,
+//! and all machines share one switch.
 //!
 //! ```text
 //!  caller's namespace          namespace <id>-switch                 namespace <id>-pg1
@@ -9,15 +10,15 @@
 //!                                      └ nft: packets of cut pairs are dropped
 //! ```
 //!
-//! A killed process still says goodbye: its kernel sends FIN or RST for it. A machine that lost its
-//! power or its cable says nothing. Cuts are drops on the switch, below both ends, so neither kernel
-//! knows ([`Network::cut`]). A machine can also be far away ([`Network::lay`]). Of several regions each has a
-//! bridge of its own, which a line joins to the one in the middle; the caller is in the first region.
+//! When a process is killed, its kernel still sends FIN or RST, whereas a host that loses power
+//! sends nothing. `Network::cut` imitates the latter by dropping packets on the switch, where
+//! neither end's kernel notices. `Network::set_link_quality` adds latency. With several regions,
+//! each region has its own bridge, joined to the central one by a delayed link, and the caller is
+//! in the first region.
 //!
-//! Nothing leaves: no namespace has a route but its own /24, and the switch has no port to anywhere
-//! but the machines and the caller. Whatever is made has the lab's id in its name, and that id is in
-//! the lab's file before anything is made: a later call finds and removes all of it ([`Network::remove`]),
-//! and nothing else.
+//! No traffic leaves the lab: each namespace has a route only to its own /24, and the switch
+//! connects only the machines and the caller. Every namespace and link is named after the lab's id,
+//! which is saved first, so `Network::remove` finds all of them and nothing else.
 
 mod cut;
 mod latency;
@@ -35,126 +36,128 @@ pub use cut::{BlockedPath, Cut};
 pub use latency::LinkQuality;
 pub use netns::in_namespace;
 
-/// First two bytes of every lab's addresses; the third one is the lab's.
+/// First two octets of every lab address. The third octet differs per lab.
 const NET_PREFIX: [u8; 2] = [10, 87];
-/// Last byte of the caller's address.
+/// Last octet of the address that clients on the host use.
 const CLIENT_OCTET: u8 = 254;
-/// Last bytes of nodes' addresses come after this one, those of instances after 0.
+/// A coordinator's last address octet is this base plus its id. Instances count from 1.
 const COORDINATOR_OCTET_BASE: u8 = 100;
-/// Where the caller's side is named in cuts.
+/// Name by which a network partition refers to the clients on the host.
 pub const CLIENT_NAME: &str = "client";
-/// Third bytes that are tried before giving up: labs at the same time are few.
+/// Number of random subnets to try. Few labs run at once, so this is plenty.
 const MAX_SUBNET_TRIES: usize = 32;
-/// The capabilities that namespaces and their links need, as bits.
+/// Bit numbers and names of the Linux capabilities needed to create namespaces and links.
 const REQUIRED_CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
 
 /// Ports of a machine. They are fixed, because its namespace has no other listeners.
 pub mod port {
-    /// A node's gRPC port.
+    /// A coordinator's gRPC port.
     pub const GRPC: u16 = 7400;
-    /// A node's HTTP port.
+    /// A coordinator's HTTP port.
     pub const HTTP: u16 = 7401;
-    /// PostgreSQL's.
+    /// PostgreSQL's port.
     pub const POSTGRES: u16 = 5432;
-    /// The port of a server behind a driver.
+    /// Port of a driver-managed server, such as Valkey.
     pub const DRIVER_SERVER: u16 = 6379;
-    /// A node's port for the clients of Sentinel.
+    /// Port on which a coordinator serves the Sentinel protocol.
     pub const SENTINEL: u16 = 26379;
     /// An agent's HTTP port.
     pub const AGENT: u16 = 8008;
 }
 
-/// A lab's network, as kept in its directory.
+/// A lab's virtual network, as stored in the lab's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// Beginning of every name of it; of this lab alone.
+    /// Unique prefix of the names of this network's namespaces and host link.
     pub id: String,
-    /// Third byte of its addresses.
+    /// Third octet of the network's addresses.
     pub subnet: u8,
-    /// Its machines.
+    /// The simulated hosts on the network.
     pub machines: Vec<Machine>,
-    /// Its regions, if it has several.
+    /// The network's regions, if there are several.
     #[serde(default)]
     pub regions: Vec<Region>,
 }
 
-/// One end of the network.
+/// A simulated host with its own network namespace and address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// `node-1`, `pg1`, ...
+    /// Host name, such as `node-1` or `pg1`.
     pub name: String,
-    /// Its region.
+    /// Region that the machine is in.
     #[serde(default)]
     pub region: String,
-    /// Its zone.
+    /// Zone that the machine is in.
     pub zone: String,
-    /// Its address.
+    /// The machine's IP address.
     pub address: Ipv4Addr,
 }
 
-/// Why the network cannot be made, cut or removed.
+/// An error while creating, partitioning or removing the lab's network.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// Not root, or a container without the right.
+    /// The process lacks a Linux capability, because it is not root or runs in a restricted
+    /// container.
     #[error("a lab with its own network needs the capability {missing}")]
     NotAllowed {
-        /// The capability.
+        /// Name of the missing capability.
         missing: &'static str,
     },
     /// A program is not installed.
     #[error("{program} is not installed")]
     NoProgram {
-        /// Which.
+        /// Name of the missing program.
         program: &'static str,
-        /// In which Debian package it is.
+        /// Debian package that provides the program.
         package: &'static str,
     },
-    /// All addresses are taken.
+    /// No free subnet was found.
     #[error("no free network was found in {}.{}.0.0/16", NET_PREFIX[0], NET_PREFIX[1])]
     NoSubnet,
-    /// A program said no.
+    /// An external program, such as `ip` or `nft`, exited with an error.
     #[error("cannot {what}: {said}")]
     Refused {
-        /// What was being done.
+        /// The action that failed.
         what: String,
-        /// What it said.
+        /// The program's error output.
         said: String,
     },
-    /// The system refused.
+    /// A system call failed.
     #[error("cannot {what}")]
     System {
-        /// What was being done.
+        /// The action that failed.
         what: String,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// No machine and no zone has this name.
+    /// No machine, zone or region has the given name.
     #[error("{name:?} is not a machine of this lab; choose one of {}", known.join(", "))]
     Unknown {
-        /// What was said.
+        /// The name that was given.
         name: String,
-        /// What could have been said.
+        /// The valid names.
         known: Vec<String>,
     },
-    /// The lab is not of that kind.
+    /// The lab has no virtual network.
     #[error("this lab was created without --network, so it uses the host's network")]
     None,
 }
 
 impl Network {
-    /// A network that has only a name yet. The caller must save it before [`Network::claim`].
+    /// Chooses an id for a single-region network, without creating anything. The caller must save
+    /// the result before calling `Network::create_switch`.
     ///
     /// # Errors
-    /// This machine cannot make networks.
+    /// Fails if this host cannot create virtual networks.
     pub fn plan() -> Result<Self, NetworkError> {
         Self::plan_with_regions(Vec::new())
     }
 
-    /// The same over several regions.
+    /// Like `Network::plan`, for a network that spans several regions.
     ///
     /// # Errors
-    /// This machine cannot make networks, or delay packets.
+    /// Fails if this host cannot create virtual networks or delay packets.
     pub fn plan_with_regions(regions: Vec<Region>) -> Result<Self, NetworkError> {
         check_prerequisites()?;
         if regions.iter().any(|region| region.to_hub_ms > 0) {
@@ -165,25 +168,25 @@ impl Network {
         Ok(Self { id, subnet: random.random_range(1..=254), machines: Vec::new(), regions })
     }
 
-    /// The addresses of an instance (`at` from 0) or a node (`id` from 1).
+    /// Returns the address of the instance with the zero-based index `at`.
     pub const fn address_of_instance(&self, at: u8) -> Ipv4Addr {
         Ipv4Addr::new(NET_PREFIX[0], NET_PREFIX[1], self.subnet, 1 + at)
     }
 
-    /// See [`Network::address_of_instance`].
+    /// Returns the address of the coordinator with this id, which counts from 1.
     pub const fn address_of_coordinator(&self, id: u8) -> Ipv4Addr {
         Ipv4Addr::new(NET_PREFIX[0], NET_PREFIX[1], self.subnet, COORDINATOR_OCTET_BASE + id)
     }
 
-    /// The caller's own.
+    /// Returns the address that clients on the host use.
     pub const fn address_of_client(&self) -> Ipv4Addr {
         Ipv4Addr::new(NET_PREFIX[0], NET_PREFIX[1], self.subnet, CLIENT_OCTET)
     }
 
-    /// Makes the switch and the caller's own link to it, and finds a free subnet.
+    /// Creates the switch and the host's link to it, and reserves a free subnet.
     ///
     /// # Errors
-    /// After an error, [`Network::remove`] finds what was made by the id.
+    /// Fails if a step fails. `Network::remove` then cleans up whatever was created.
     pub fn create_switch(&mut self) -> Result<(), NetworkError> {
         let (id, switch) = (self.id.clone(), self.namespace_of("switch"));
         netns::ip(
@@ -208,7 +211,8 @@ impl Network {
         cut::install_drop_rule(&switch)?;
         self.create_region_bridges()?;
         let mut tries = 0;
-        // The route is the claim: a second one to the same addresses is refused.
+        // Adding the route reserves the subnet, because the kernel refuses a second route to the
+        // same addresses.
         while let Err(error) = self.reserve_subnet() {
             tries += 1;
             if tries == MAX_SUBNET_TRIES {
@@ -236,15 +240,16 @@ impl Network {
         netns::ip("add a route to the lab's network", None, &route)
     }
 
-    /// All of its addresses.
+    /// Returns the subnet in CIDR notation.
     pub fn cidr(&self) -> String {
         format!("{}.{}.{}.0/24", NET_PREFIX[0], NET_PREFIX[1], self.subnet)
     }
 
-    /// Makes a machine. The caller has saved the network's name before, and adds it to the list.
+    /// Creates a machine's namespace and connects it to the switch. The caller must have saved the
+    /// network's id, and must add the machine to `machines`.
     ///
     /// # Errors
-    /// After an error, [`Network::remove`] finds what was made by the id.
+    /// Fails if a step fails. `Network::remove` then cleans up whatever was created.
     pub fn create_machine(&self, machine: &Machine) -> Result<(), NetworkError> {
         let what = format!("create the network namespace of {}", machine.name);
         let (space, switch) = (self.namespace_of(&machine.name), self.namespace_of("switch"));
@@ -269,10 +274,10 @@ impl Network {
         format!("{}-{machine}", self.id)
     }
 
-    /// Removes every namespace and link that has this lab's id; what was not made is no error.
+    /// Removes every namespace and link that has this lab's id. Missing ones are not an error.
     ///
     /// # Errors
-    /// The system refused; the rest was tried all the same.
+    /// Returns the first failure, after trying to remove everything else.
     pub fn remove(&self) -> Result<(), NetworkError> {
         let what = "remove the lab's network";
         let all = netns::list_namespaces().map_err(|source| system_error(what, source))?;
@@ -281,8 +286,8 @@ impl Network {
         for space in all.iter().filter(|name| name.starts_with(&own)) {
             first = first.and(netns::ip(what, None, &format!("netns del {space}\n")));
         }
-        // The end of the switch also removes its end of the veth pair, and then this end, sooner or
-        // later.
+        // Deleting the switch also removes the host's end of the veth pair, but asynchronously, so
+        // the link may vanish at any moment.
         if std::path::Path::new("/sys/class/net").join(&self.id).exists() {
             let gone = netns::ip(what, None, &format!("link del {}\n", self.id));
             if std::path::Path::new("/sys/class/net").join(&self.id).exists() {
@@ -292,10 +297,11 @@ impl Network {
         first
     }
 
-    /// The machines that a person's word means: one by its name, those of a zone or a region, or the caller.
+    /// Returns the names and addresses of the machines that `word` refers to: one machine, a zone,
+    /// a region, or `client`.
     ///
     /// # Errors
-    /// Nothing has this name.
+    /// Fails if nothing has this name.
     pub fn resolve_machines(&self, word: &str) -> Result<Vec<(String, Ipv4Addr)>, NetworkError> {
         if word == CLIENT_NAME {
             return Ok(vec![(CLIENT_NAME.to_owned(), self.address_of_client())]);
@@ -324,7 +330,7 @@ fn system_error(what: &str, source: io::Error) -> NetworkError {
     NetworkError::System { what: what.to_owned(), source }
 }
 
-/// Whether this machine and its user can do it at all, before anything is made.
+/// Checks that the required capabilities and programs are available, before anything is created.
 fn check_prerequisites() -> Result<(), NetworkError> {
     let status = std::fs::read_to_string("/proc/self/status")
         .map_err(|source| system_error("read /proc/self/status", source))?;

@@ -1,4 +1,4 @@
-//! Network namespaces of this machine: running something in one, and the programs that make them.
+//! Runs closures and programs, such as `ip` and `nft`, inside Linux network namespaces.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -9,16 +9,16 @@ use nix::sched::{CloneFlags, setns};
 
 use super::{NetworkError, system_error};
 
-/// Where `ip netns` keeps names.
+/// Directory in which `ip netns` keeps named namespaces.
 const NETNS_DIR: &str = "/run/netns";
 /// Where Debian puts programs for administrators. These directories are not on every user's PATH.
 const SBIN_DIRS: [&str; 2] = ["/usr/sbin", "/sbin"];
 
-/// Runs `work` on a thread that is in the namespace: sockets and processes that it makes stay there.
-/// Without a name it just runs.
+/// Runs `work` on a thread inside the named network namespace. Sockets and processes that it
+/// creates stay in that namespace. If `name` is `None`, `work` runs on the calling thread.
 ///
 /// # Errors
-/// There is no such namespace, or it may not be entered.
+/// Fails if the namespace does not exist or cannot be entered.
 pub fn in_namespace<T: Send>(name: Option<&str>, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let Some(name) = name else { return Ok(work()) };
     let space = File::open(Path::new(NETNS_DIR).join(name))?;
@@ -33,19 +33,19 @@ pub fn in_namespace<T: Send>(name: Option<&str>, work: impl FnOnce() -> T + Send
     done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// All names that there are.
+/// Returns the names of all named network namespaces on this host.
 pub(super) fn list_namespaces() -> io::Result<Vec<String>> {
     match fs::read_dir(NETNS_DIR) {
         Ok(entries) => {
             entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
         }
-        // No namespace was ever made.
+        // The directory exists only after the first namespace has been created.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }
 }
 
-/// Where a program is.
+/// Finds an executable on `PATH` or in the `sbin` directories.
 pub(super) fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let on_path = std::env::split_paths(&path);
@@ -53,12 +53,12 @@ pub(super) fn find_program(name: &str) -> Option<PathBuf> {
     all.map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
-/// Runs `ip` with a line for each command, in a namespace or in the caller's.
+/// Runs a batch of `ip` commands, one per line, in the given namespace or else in the caller's.
 pub(super) fn ip(what: &str, space: Option<&str>, lines: &str) -> Result<(), NetworkError> {
     run(what, space, "ip", &["-batch", "-"], lines).map(|_| ())
 }
 
-/// What `ip` says to one command, in the caller's namespace.
+/// Runs one `ip` command in the caller's namespace, and returns its output.
 pub(super) fn ip_output(what: &str, words: &[&str]) -> Result<String, NetworkError> {
     run(what, None, "ip", words, "")
 }
@@ -68,7 +68,7 @@ pub(super) fn nft(what: &str, space: &str, script: &str) -> Result<String, Netwo
     run(what, Some(space), "nft", &["-n", "-f", "-"], script)
 }
 
-/// Runs a program in a namespace; the result is what it printed.
+/// Runs a program in a namespace, and returns its standard output.
 pub(super) fn run(
     what: &str,
     space: Option<&str>,
@@ -85,8 +85,8 @@ pub(super) fn run(
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        // Stdin closes at the end of the statement, because the program waits for the end of its
-        // input. A program that refuses does not read all of it, and reports the reason itself.
+        // Stdin is closed at the end of this statement, because the program waits for end of input.
+        // A broken pipe is ignored: a failing program stops reading and reports its own error.
         let written =
             child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
         written.or_else(|error| match error.kind() {

@@ -1,4 +1,5 @@
-//! What a played agent sees. It must never notice a silent host sooner than a real agent would.
+//! Produces the observations that a simulated agent reports. The timing follows the real agent's
+//! probes, so that a simulated agent never detects a silent host sooner than a real one would.
 
 use regent_core::agent::idle_polling::{
     IDLE_TEST_INTERVAL, PING_WITHIN, PollingMode, TICK_INTERVAL,
@@ -16,19 +17,20 @@ use regent_rpc::convert::agent::Instruction;
 use super::SimulatedInstance;
 use super::shared::{HostFailure, SimulatedServiceState};
 
-/// The agents' default interval of reports.
+/// The real agent's default interval between reports.
 const REPORT_EVERY: Micros = Micros::from_ms(200);
-/// An agent that does not rest waits so long for a neighbour's answer.
+/// How long an agent that is not idle waits for another instance to answer a ping.
 const BUSY_PING_TIMEOUT: Micros = Micros::from_ms(250);
-/// `wal_receiver_timeout` and `wal_sender_timeout`. An idle stream has a message after half of it.
+/// The value of `wal_receiver_timeout` and `wal_sender_timeout`. An idle stream carries a keepalive
+/// after half of this time.
 const STREAM_TIMEOUT: Micros = Micros::from_ms(2_000);
 
-/// The probes of one agent.
+/// The probe timers of one simulated agent.
 pub(super) struct SimulatedProbes {
     pub poll_mode: PollingMode,
-    /// Its beats count from here.
+    /// The instant from which the agent's periodic ticks are counted.
     origin: ClockReading,
-    /// The timeout of the first ping after a loss.
+    /// Timeout of the first ping after a host is lost.
     ping_timeout: Micros,
     committed_at: ClockReading,
 }
@@ -44,7 +46,8 @@ impl SimulatedProbes {
         }
     }
 
-    /// A host was lost or found just now.
+    /// Chooses the ping timeout for the current polling mode. Called when a host has just been lost
+    /// or has returned.
     pub fn hosts_changed(&mut self) {
         self.ping_timeout = if self.poll_mode.idle_polling_interval().is_some() {
             PING_WITHIN
@@ -53,20 +56,21 @@ impl SimulatedProbes {
         };
     }
 
-    /// The last time up to `at` of something that happens each `period`.
+    /// Returns the latest tick at or before `at` of a timer that fires every `period`.
     fn last_tick(&self, period: Micros, at: ClockReading) -> ClockReading {
         at.minus(Micros(at.since(self.origin).0 % period.0))
     }
 
-    /// When the report after one at `now` is due.
+    /// Returns when the next report is due, given a report at `now`.
     pub fn next_report(&self, now: ClockReading) -> ClockReading {
         let every = self.poll_mode.report_interval(REPORT_EVERY);
-        // A timer that fires a little early must not cause a second report on the same beat.
+        // The 5 ms margin keeps a timer that fires slightly early from causing a second report in
+        // the same tick.
         let tick = || self.last_tick(every, now.plus(Micros::from_ms(5)));
         if self.poll_mode == PollingMode::Busy { now } else { tick() }.plus(every)
     }
 
-    /// When the first ping to a silent host times out.
+    /// Returns when the first ping to the host times out, or `None` if the host is not silent.
     pub fn ping_times_out_at(
         &self,
         shared: &SimulatedServiceState,
@@ -94,7 +98,8 @@ impl SimulatedProbes {
         }
     }
 
-    /// Whether the WAL stream between this instance and `other` is open, and for how long it was silent.
+    /// Returns whether the WAL stream between this instance and `other` is open, and how long it
+    /// has been silent.
     fn stream_state(
         &self,
         shared: &SimulatedServiceState,
@@ -112,7 +117,8 @@ impl SimulatedProbes {
         }
     }
 
-    /// Makes a test commit if one is due, and looks at the instance and its neighbours.
+    /// Makes a test commit if one is due, and returns the simulated state of the instance and its
+    /// peers.
     pub fn observe(
         &mut self,
         one: &SimulatedInstance,

@@ -1,4 +1,5 @@
-//! What the played instances of one service have in common: their WAL, and which hosts are lost.
+//! The state that the simulated instances of one service share: their WAL position, and which hosts
+//! are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,29 +11,29 @@ use regent_core::time::ClockReading;
 use regent_rpc::clock::{Clock as _, SystemClock};
 use tokio::sync::watch;
 
-/// About the WAL of one test commit.
+/// Approximate amount of WAL that one test commit writes.
 const COMMIT_BYTES: u64 = 128;
 
-/// The WAL of all instances.
+/// The simulated WAL position, which is the same on all instances.
 #[derive(Debug)]
 struct Wal {
     position: Position,
-    /// Where the newest epoch began.
+    /// LSN at which the newest epoch's timeline began.
     switch_lsn: Lsn,
-    /// When it began.
+    /// Time of the promotion that began the newest epoch.
     promoted_at: ClockReading,
 }
 
-/// How a host is lost.
+/// The way in which a simulated host has failed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum HostFailure {
-    /// Its connections end, and new ones are refused.
+    /// The host's connections are closed, and new ones are refused.
     Killed,
-    /// It has sent nothing since then.
+    /// The host has sent nothing since the given time.
     Silent(ClockReading),
 }
 
-/// What all instances of a service have in common.
+/// State shared by all simulated instances of a service.
 #[derive(Debug)]
 pub struct SimulatedServiceState {
     wal: Mutex<Wal>,
@@ -43,12 +44,14 @@ pub struct SimulatedServiceState {
 }
 
 impl SimulatedServiceState {
-    /// A service that has never had a primary. Only promotions move its WAL, and it has no watermarks.
+    /// Creates a service that has never had a primary. Only promotions advance its WAL, and its
+    /// renewals carry no watermarks (samples of the WAL position).
     pub fn new() -> Arc<Self> {
         Self::create(false)
     }
 
-    /// A service whose test commits move the WAL, and whose renewals carry watermarks.
+    /// Creates a service whose test commits advance the WAL, and whose lease renewals carry
+    /// watermarks (samples of the WAL position).
     pub fn with_writes() -> Arc<Self> {
         Self::create(true)
     }
@@ -68,27 +71,29 @@ impl SimulatedServiceState {
         })
     }
 
-    /// The others see no more of `name`. The caller ends the task that plays it.
+    /// Makes the instance appear killed to the others. The caller must stop the task that simulates
+    /// it.
     pub fn mark_killed(&self, name: &InstanceName) {
         self.set_failure(name, HostFailure::Killed);
     }
 
-    /// `name` stops reporting and renewing, and closes no connection. The others notice by their timeouts.
+    /// Makes the instance stop reporting and renewing without closing its connections, so that the
+    /// others notice only through timeouts.
     pub fn silence(&self, name: &InstanceName) {
         self.set_failure(name, HostFailure::Silent(SystemClock.now()));
     }
 
-    /// The others see `name` again.
+    /// Makes a failed instance reachable again.
     pub fn mark_reachable(&self, name: &InstanceName) {
         self.failed_hosts.send_if_modified(|gone| gone.remove(name).is_some());
     }
 
-    /// How many of the agents rested at their last report.
+    /// Returns the number of agents that were in idle polling at their last report.
     pub fn idle_count(&self) -> usize {
         self.idle_agents.lock().len()
     }
 
-    /// The last instance that held its lease and was told that the write route is open.
+    /// Returns the last instance that held its lease and was notified that the write route is open.
     pub fn routed_primary(&self) -> Option<InstanceName> {
         self.routed.lock().clone()
     }
@@ -122,7 +127,7 @@ impl SimulatedServiceState {
         matches!(self.failure_of(name), Some(HostFailure::Silent(_)))
     }
 
-    /// Returns when `name` is not silent.
+    /// Waits until the instance is no longer silent.
     pub(super) async fn wait_until_not_silent(&self, name: &InstanceName) {
         let _ = self
             .watch_failures()
@@ -130,7 +135,8 @@ impl SimulatedServiceState {
             .await;
     }
 
-    /// Whether test commits keep the primary open without its lease (K1).
+    /// Returns true if test commits let the primary keep accepting clients without its lease, under
+    /// the quorum confirmation rule (K1).
     pub(super) fn confirms_quorum(&self) -> bool {
         self.simulates_writes
     }
@@ -143,20 +149,22 @@ impl SimulatedServiceState {
         self.wal.lock().promoted_at
     }
 
-    /// The watermark of the primary of `epoch`.
+    /// Returns the current WAL position with a timestamp, or `None` if writes are not simulated or
+    /// `epoch` is not the current one.
     pub(super) fn watermark(&self, epoch: Epoch) -> Option<Watermark> {
         let (sampled, at) = (HolderInstant(SystemClock.now().boottime_us), self.wal_position());
         (self.simulates_writes && at.epoch == epoch).then_some(Watermark { at, sampled })
     }
 
-    /// The primary makes a test commit.
+    /// Advances the WAL by one test commit, if writes are simulated.
     pub(super) fn commit(&self) {
         if self.simulates_writes {
             self.wal.lock().position.end.0 += COMMIT_BYTES;
         }
     }
 
-    /// An instance is primary under `epoch`. Returns where the timeline of this epoch began.
+    /// Records that an instance is the primary in `epoch`, and returns the LSN at which the newest
+    /// epoch's timeline began.
     pub(super) fn record_promotion(&self, epoch: Epoch, timeline: u32) -> Lsn {
         let mut wal = self.wal.lock();
         if wal.position.epoch < epoch {

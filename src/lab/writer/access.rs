@@ -1,4 +1,5 @@
-//! Logging in: to one host, or to the first that takes writes, each step with a deadline.
+//! Connects test clients to the lab's PostgreSQL servers, either to a given host or to the first
+//! that accepts writes. Every step has a timeout.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -12,61 +13,62 @@ use tokio_postgres::{AsyncMessage, Client, Config, Connection, NoTls, Statement}
 use super::ClientTiming;
 use crate::network;
 
-/// How clients log in.
+/// Connection parameters for the lab's database.
 #[derive(Clone, Debug)]
 pub struct DatabaseAccess {
     /// Address and port of every host, in the order of the instances.
     pub hosts: Vec<(String, u16)>,
-    /// The role.
+    /// PostgreSQL role to log in as.
     pub user: String,
-    /// Its password.
+    /// Password of that role.
     pub password: String,
-    /// The database.
+    /// Name of the database to connect to.
     pub dbname: String,
-    /// From which network namespace; `None`: the caller's.
+    /// Network namespace to connect from. `None` means the caller's own.
     pub source_namespace: Option<String>,
-    /// Address and port of a proxy's write port, for clients that know no host. A client that asks
-    /// for one host goes straight to that host.
+    /// Address and port of a proxy's write port, used to reach the primary. Connections to a
+    /// specific host bypass the proxy.
     pub write_proxy: Option<(String, u16)>,
 }
 
-/// Why no host could be reached, or what the database said.
+/// An error while connecting to the lab's database or running a statement.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
-    /// Not in time.
+    /// An operation timed out.
     #[error("{what} took longer than {within:?}")]
     Late {
-        /// What.
+        /// The operation that timed out.
         what: &'static str,
-        /// How long was waited.
+        /// The timeout that expired.
         within: Duration,
     },
-    /// The driver's or the server's.
+    /// The client library or the server reported an error.
     #[error("{what} failed: {}", describe_error(source))]
     Postgres {
-        /// What.
+        /// The operation that failed.
         what: &'static str,
-        /// Why.
+        /// The underlying error.
         source: tokio_postgres::Error,
     },
-    /// It is there, but takes no writes.
+    /// The server is reachable but does not accept writes.
     #[error("the server does not accept writes")]
     ReadOnly,
-    /// No host takes writes.
+    /// No host accepted writes in time. Contains the last error.
     #[error("no host accepts writes; last error: {0}")]
     Nobody(String),
-    /// A proxy led to a server that is none of the hosts.
+    /// The proxy connected to a server that is not one of the lab's hosts.
     #[error("the proxy connected to a server that is not an instance of this lab")]
     Stranger,
-    /// No such host.
+    /// The host index is out of range.
     #[error("there is no such host")]
     NoHost,
-    /// No connection from another network namespace.
+    /// Opening a socket from another network namespace failed.
     #[error("connecting failed: {0}")]
     Socket(#[from] std::io::Error),
 }
 
-/// The server's own words; the driver says only "db error".
+/// Formats an error with the server's message and SQLSTATE, because `tokio_postgres` itself prints
+/// only "db error".
 fn describe_error(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), std::error::Error::source(error)) {
         (Some(server), _) => format!("{} ({})", server.message(), server.code().code()),
@@ -89,7 +91,8 @@ async fn with_connect_timeout<T>(
     tokio::time::timeout(within, work).await.map_err(late)?
 }
 
-/// A socket keeps the namespace in which it was made.
+/// Opens a TCP connection from inside a network namespace. The socket stays in that namespace,
+/// whichever thread uses it later.
 fn dial(space: &str, address: &str, within: Duration) -> std::io::Result<std::net::TcpStream> {
     let connect = || -> std::io::Result<std::net::TcpStream> {
         let address = address.parse().map_err(std::io::Error::other)?;
@@ -101,11 +104,11 @@ fn dial(space: &str, address: &str, within: Duration) -> std::io::Result<std::ne
     network::in_namespace(Some(space), connect).and_then(|dialled| dialled)
 }
 
-/// One connection, and how many warnings the server sent on it.
+/// A PostgreSQL connection that counts the warnings that the server sends.
 pub struct Session {
     client: Client,
-    /// Whether the server takes writes, as it said at the login and as libpq judges it. Before
-    /// PostgreSQL 14 servers do not say it.
+    /// Whether the server accepts writes, derived from the parameters it reported at login, as
+    /// libpq does. `None` before PostgreSQL 14, which does not report them.
     accepts_writes: Option<bool>,
     warnings: Arc<AtomicU64>,
     connection_task: tokio::task::JoinHandle<()>,
@@ -113,14 +116,14 @@ pub struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // At once, without waiting for the server: a frozen one never answers.
+        // Abort instead of closing gracefully, because a suspended server would never answer.
         self.connection_task.abort();
     }
 }
 
-/// What a server says without being asked, as far as it matters.
+/// Returns true if a server notice has the severity `WARNING`.
 fn is_warning(notice: &tokio_postgres::error::DbError) -> bool {
-    // In English whatever the server's language; older servers only have the translated one.
+    // Prefer the untranslated severity. Older servers send only the localized one.
     notice.parsed_severity().map_or_else(
         || notice.severity() == "WARNING",
         |severity| matches!(severity, tokio_postgres::error::Severity::Warning),
@@ -134,7 +137,7 @@ impl Session {
         Ok(Self::from_connection(client, connection))
     }
 
-    /// The same, over a socket that another namespace has made.
+    /// Like `open`, but connects from the network namespace `space`.
     async fn open_from(
         space: &str,
         config: &Config,
@@ -162,8 +165,8 @@ impl Session {
         let warnings = Arc::new(AtomicU64::new(0));
         let count = Arc::clone(&warnings);
         let connection_task = tokio::spawn(async move {
-            // A notice comes before the end of its statement. It is counted before the driver hands
-            // that end on, so a caller that has the answer also sees the count.
+            // A notice arrives before its statement completes, and is counted before the result is
+            // delivered. So a caller that has the result also sees the updated count.
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
                 if let AsyncMessage::Notice(notice) = message
                     && is_warning(&notice)
@@ -175,7 +178,7 @@ impl Session {
         Self { client, accepts_writes, warnings, connection_task }
     }
 
-    /// Whether it takes writes at all.
+    /// Returns true if the server accepts writes, querying it if the login did not reveal that.
     async fn accepts_writes(&self, within: Duration) -> Result<bool, AccessError> {
         if let Some(known) = self.accepts_writes {
             return Ok(known);
@@ -205,7 +208,7 @@ impl Session {
     /// Runs statements without parameters.
     ///
     /// # Errors
-    /// The server's, or too late.
+    /// Fails on a server error or a timeout.
     pub async fn batch(&self, sql: &str, within: Duration) -> Result<(), AccessError> {
         let what = "running a statement";
         tokio::time::timeout(within, self.client.batch_execute(sql))
@@ -217,7 +220,7 @@ impl Session {
     /// Prepares a statement.
     ///
     /// # Errors
-    /// The server's, or too late.
+    /// Fails on a server error or a timeout.
     pub async fn prepare(&self, sql: &str, within: Duration) -> Result<Statement, AccessError> {
         let what = "preparing a statement";
         tokio::time::timeout(within, self.client.prepare(sql))
@@ -226,22 +229,22 @@ impl Session {
             .map_err(postgres_error(what))
     }
 
-    /// The driver's own client, for what has its own deadline.
+    /// Returns the underlying client, for callers that apply their own timeout.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Warnings so far.
+    /// Returns the number of warnings received on this connection so far.
     pub fn warnings(&self) -> u64 {
         self.warnings.load(Ordering::SeqCst)
     }
 }
 
 impl DatabaseAccess {
-    /// Logs in to one host, whatever it is.
+    /// Connects to the host with index `at`, whether it is a primary or a standby.
     ///
     /// # Errors
-    /// [`AccessError`].
+    /// Fails if the index is out of range, or the login fails or times out.
     pub async fn connect_host(&self, at: usize, within: Duration) -> Result<Session, AccessError> {
         let (host, port) = self.hosts.get(at).ok_or(AccessError::NoHost)?;
         self.open(host, *port, within).await
@@ -267,12 +270,12 @@ impl DatabaseAccess {
         }
     }
 
-    /// Logs in to one host if it takes writes.
+    /// Connects to the host with index `at`, and checks that it accepts writes.
     ///
     /// # Errors
-    /// [`AccessError`].
+    /// Fails if the login fails or times out, or the host is read-only.
     pub async fn writable_host(&self, at: usize, within: Duration) -> Result<Session, AccessError> {
-        // One deadline for both, as a client with a connect timeout has.
+        // The login and the check share one timeout, like a client's `connect_timeout`.
         let both = async {
             let session = self.connect_host(at, within).await?;
             if session.accepts_writes(within).await? {
@@ -284,7 +287,8 @@ impl DatabaseAccess {
         with_connect_timeout(both, within).await
     }
 
-    /// Logs in to whichever server the proxy leads to, if it takes writes; which host that is.
+    /// Connects through the proxy and checks that the server accepts writes. Returns the session
+    /// and the index of the host that was reached.
     async fn writable_via(
         &self,
         (host, port): &(String, u16),
@@ -306,11 +310,11 @@ impl DatabaseAccess {
         }
     }
 
-    /// Through the proxy, where there is one; else tries every host once, beginning with `first`.
-    /// The session and which host it is.
+    /// Connects to a writable server, through the proxy if there is one, or else by trying each
+    /// host once, starting at index `first`. Returns the session and the host's index.
     ///
     /// # Errors
-    /// What the last host said.
+    /// Returns the error of the last attempt.
     pub async fn connect_writable(
         &self,
         timing: ClientTiming,
@@ -331,10 +335,10 @@ impl DatabaseAccess {
         Err(last)
     }
 
-    /// Tries again and again.
+    /// Retries until a host accepts writes or `within` has passed.
     ///
     /// # Errors
-    /// [`AccessError::Nobody`]: no host took writes in time.
+    /// Returns `AccessError::Nobody` if no host accepted writes in time.
     pub async fn writable_within(
         &self,
         timing: ClientTiming,
@@ -353,11 +357,11 @@ impl DatabaseAccess {
         }
     }
 
-    /// How many standbys stream from a host, and the names that its commits wait for. Any role may
-    /// ask this much.
+    /// Returns a host's number of replication connections and its `synchronous_standby_names`. The
+    /// query needs no special privileges.
     ///
     /// # Errors
-    /// [`AccessError`].
+    /// Fails if the login or the query fails or times out.
     pub async fn replication_status(
         &self,
         at: usize,

@@ -1,90 +1,91 @@
-//! What became of each row, and what follows: gaps, rows that must be there, two primaries at once.
+//! Records the outcome of every insert by a test client. The record yields the write downtime, the
+//! rows that must exist, and any period with two primaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// What a client knows of a row it tried to write.
+/// The outcome of an insert, as far as the client knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
-    /// The server said that it is committed, without a warning: it must be there for ever.
+    /// The commit was acknowledged without a warning, so the row must never be lost.
     Acked,
-    /// The server said that it is not committed.
+    /// The server reported that the row was not committed.
     Failed,
-    /// No answer, or one with a warning: it may be there, or not.
+    /// There was no reply, or a reply with a warning, so the row may or may not exist.
     Unknown,
 }
 
-/// One row that was tried.
+/// One attempt to insert a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteAttempt {
-    /// Its id; never used twice.
+    /// The row's id, which is never reused.
     pub id: i64,
-    /// Which host it was sent to.
+    /// Index of the host that the insert was sent to.
     pub host: usize,
-    /// When it was sent.
+    /// When the insert was sent.
     pub begun: Instant,
-    /// When its fate was known.
+    /// When the reply arrived or the client gave up.
     pub done: Instant,
-    /// What became of it.
+    /// Whether the insert was acknowledged, failed, or has an unknown outcome.
     pub outcome: WriteOutcome,
 }
 
-/// All rows of one client, in the order in which their fates were known.
+/// All insert attempts of one client in order of completion, and the errors that the client met.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     attempts: Vec<WriteAttempt>,
     errors: BTreeMap<String, u64>,
 }
 
-/// How often which fate was met.
+/// Number of inserts with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct WriteCounts {
     /// Rows acknowledged.
     pub acked: u64,
     /// Rows refused.
     pub failed: u64,
-    /// Rows that may be there or not.
+    /// Rows whose outcome is unknown.
     pub unknown: u64,
 }
 
-/// A stretch without an acknowledgement.
+/// A period in which no write was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteGap {
-    /// The last acknowledgement before it, or the beginning of what was looked at.
+    /// Time of the last acknowledgement before the gap, or the start of the examined period.
     pub from: Instant,
-    /// The first one after it.
+    /// Time of the first acknowledgement after the gap, or the end of the examined period.
     pub to: Instant,
 }
 
 impl WriteGap {
-    /// How long it was.
+    /// Returns the duration of the gap.
     pub fn length(&self) -> Duration {
         self.to.saturating_duration_since(self.from)
     }
 }
 
 impl Ledger {
-    /// Notes what became of a row.
+    /// Records a finished insert attempt.
     pub fn record_attempt(&mut self, attempt: WriteAttempt) {
         self.attempts.push(attempt);
     }
 
-    /// Notes why something did not work; the same text is counted.
+    /// Counts one occurrence of an error message.
     pub fn record_error(&mut self, why: String) {
         *self.errors.entry(why).or_default() += 1;
     }
 
-    /// All troubles, with how often each was met.
+    /// Returns each distinct error message with its count.
     pub fn errors(&self) -> &BTreeMap<String, u64> {
         &self.errors
     }
 
-    /// All rows.
+    /// Returns all insert attempts in order of completion.
     pub fn attempts(&self) -> &[WriteAttempt] {
         &self.attempts
     }
 
-    /// How many had which fate.
+    /// Counts the inserts by outcome.
     pub fn summary(&self) -> WriteCounts {
         let count = |fate| self.attempts.iter().filter(|one| one.outcome == fate).count() as u64;
         WriteCounts {
@@ -94,7 +95,7 @@ impl Ledger {
         }
     }
 
-    /// Ids of one fate.
+    /// Returns the ids of the rows with the given outcome.
     pub fn ids(&self, fate: WriteOutcome) -> BTreeSet<i64> {
         self.attempts.iter().filter(|one| one.outcome == fate).map(|one| one.id).collect()
     }
@@ -108,7 +109,8 @@ impl Ledger {
         self.acks().find(|one| one.begun >= since)
     }
 
-    /// The same, of another host than `not`.
+    /// Returns the first acknowledged insert that was sent at or after `since` to a host other than
+    /// `not`.
     pub fn first_ack_excluding(&self, since: Instant, not: Option<usize>) -> Option<&WriteAttempt> {
         self.acks().find(|one| one.begun >= since && Some(one.host) != not)
     }
@@ -118,11 +120,11 @@ impl Ledger {
         self.acks().last()
     }
 
-    /// The longest time between two acknowledgements that ended at `since` or later, and up to
-    /// `until`, where one that has not ended is cut off.
+    /// Returns the longest gap between acknowledgements that ends at or after `since`. A gap that
+    /// is still open at `until` is cut off there.
     pub fn longest_gap(&self, since: Instant, until: Instant) -> WriteGap {
         let before = self.acks().filter(|one| one.done < since).last();
-        // A gap that a fault made begins with the last acknowledgement before the fault.
+        // A gap caused by a fault starts at the last acknowledgement before the fault.
         let mut from = before.map_or(since, |one| one.done);
         let mut longest = WriteGap { from, to: from };
         let after = self.acks().filter(|one| one.done >= since && one.done <= until);
@@ -136,18 +138,20 @@ impl Ledger {
         longest
     }
 
-    /// Pairs of hosts of which each acknowledged a row that was sent after the other had
-    /// acknowledged one, both ways round: two primaries at the same time. Names the two hosts and
-    /// for how long. A primary that comes back after a failback is not one: between its
-    /// acknowledgements it was silent, so only acknowledgements within `window` of each other count.
+    /// Detects two primaries at the same time, and returns each such pair of hosts with the
+    /// duration of the overlap.
+    ///
+    /// Two hosts overlap if one acknowledges a row, the other then does, and the first acknowledges
+    /// a row that was sent after that. The first host's two acknowledgements must be within
+    /// `window` of each other, so that a failback does not count.
     pub fn overlaps(&self, window: Duration) -> Vec<(usize, usize, Duration)> {
         let mut acks: Vec<&WriteAttempt> = self.acks().collect();
         acks.sort_by_key(|one| one.done);
         let mut found: BTreeMap<(usize, usize), Duration> = BTreeMap::new();
         let mut last: BTreeMap<usize, Instant> = BTreeMap::new();
         for ack in &acks {
-            // Another host acknowledged after this host's previous one, and this host does again,
-            // for a row that was sent after that.
+            // Check whether another host acknowledged a row after this host's previous
+            // acknowledgement and before the current row was sent.
             let previous = last.get(&ack.host).copied();
             for (other, at) in last.iter().filter(|(other, _)| **other != ack.host) {
                 let Some(previous) = previous else { continue };

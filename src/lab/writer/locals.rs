@@ -1,6 +1,6 @@
-//! Clients on a host's own side of a cut: sessions that were open before it, each with at most one
-//! row under way. One session would hang at its first row and prove nothing about the time after it;
-//! these send a row every few milliseconds for as long as one of them is free.
+//! Test clients that write to one host from its own side of a network partition, on sessions opened
+//! before the partition. A single session would hang on its first insert and reveal nothing about
+//! later ones, so each insert uses whichever of many sessions is free.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -14,14 +14,17 @@ use tokio::time::MissedTickBehavior;
 use super::steady::InsertSession;
 use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
 
-/// Sessions; below what PostgreSQL takes by default, with room for others.
+/// Number of client sessions. It stays below the default `max_connections`, so that other clients
+/// can still log in.
 const SESSIONS: usize = 50;
-/// One row each 60 ms: if every row hangs, the sessions last for the lease of a lab, 3 s.
+/// Interval between inserts. If every insert hangs, the sessions last for 3 s, which is a lab's
+/// lease duration.
 const INSERT_INTERVAL: Duration = Duration::from_millis(60);
-/// New sessions under way at once, when all old ones hang or are gone.
+/// Maximum number of new sessions in progress at once, after all earlier sessions hang or have
+/// closed.
 const MAX_NEW_SESSIONS: usize = 2;
 
-/// Clients that run until they are stopped or dropped.
+/// A pool of sessions that write to one host until it is stopped or dropped.
 pub struct LocalWriters {
     shared: Arc<LocalWritersState>,
     task: tokio::task::JoinHandle<()>,
@@ -38,11 +41,11 @@ struct LocalWritersState {
 }
 
 impl LocalWriters {
-    /// Opens the sessions to one host, into a table that exists, and begins to write. Rows wait for
-    /// their answer until the session ends.
+    /// Opens the sessions to one host and starts inserting into an existing table. Inserts have no
+    /// timeout.
     ///
     /// # Errors
-    /// A session could not be opened.
+    /// Fails if a session cannot be opened.
     pub async fn start(
         access: DatabaseAccess,
         host: usize,
@@ -71,10 +74,12 @@ impl LocalWriters {
         self.shared.ledger.lock().summary().acked
     }
 
-    /// Stops, and hands the ledger over. Rows that still wait are in no ledger.
+    /// Stops writing and returns the ledger. Inserts that are still waiting for a reply are not
+    /// recorded.
     pub async fn stop(mut self) -> Ledger {
         self.shared.stop.store(true, Ordering::Relaxed);
-        // An error is a panic of the task; what it wrote down until then is what there is.
+        // An error means that the task panicked. The ledger still has everything recorded until
+        // then.
         let _ = (&mut self.task).await;
         std::mem::take(&mut *self.shared.ledger.lock())
     }

@@ -1,14 +1,15 @@
-//! A client of the lab's database that knows exactly what it was promised: which rows were
-//! acknowledged, which were refused, and which may be there or not.
+//! Test clients for the lab's database, which record whether each row was acknowledged, was
+//! refused, or has an unknown outcome.
 //!
-//! - [`access`]: log in, to whichever host takes writes.
-//! - [`steady`]: one connection, a row every few milliseconds, as an application would. It measures
-//!   for how long no host took writes. [`prober`]: fresh connections to every host at once; catches
-//!   a second primary. [`locals`]: many sessions on a host's own side of a cut.
-//! - `ledger`: what became of each row. `verify`: what is in the table in the end.
+//! - `access` connects to whichever host accepts writes.
+//! - `steady` inserts a row every few milliseconds on one connection, as an application would, and
+//!   measures write downtime.
+//! - `prober` opens new connections to all hosts at once, to detect a second primary.
+//! - `locals` runs many sessions on one host's side of a network partition.
+//! - `ledger` records the outcomes, and `verify` compares them with the table at the end.
 //!
-//! A commit that came back with a warning was not confirmed by a standby ("canceling wait for
-//! synchronous replication"): it counts as unknown, never as acknowledged.
+//! A commit that returns with a warning ("canceling wait for synchronous replication") was not
+//! confirmed by a standby, so its outcome counts as unknown.
 
 pub mod access;
 pub mod ledger;
@@ -27,51 +28,53 @@ pub use prober::Prober;
 pub use steady::Writer;
 pub use verify::{TableVerdict, verify};
 
-/// How a client behaves.
+/// The write interval and timeouts of a test client.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientTiming {
     /// Time from one row to the next.
     pub interval: Duration,
-    /// How long a connection may take to be made and asked whether it takes writes.
+    /// Time allowed for connecting and checking that the server accepts writes.
     pub connect_timeout: Duration,
-    /// How long one row may take.
+    /// Time allowed for inserting one row.
     pub statement_timeout: Duration,
-    /// Between two rounds over hosts of which none takes writes.
+    /// Delay before trying all hosts again after none accepted writes.
     pub retry_delay: Duration,
 }
 
 impl ClientTiming {
-    /// As the peers were measured: a row each 5 ms, deadlines of one second.
+    /// One row every 5 ms, with timeouts of one second. Comparable products were benchmarked with
+    /// the same timing.
     pub const STEADY: Self = Self {
         interval: Duration::from_millis(5),
         connect_timeout: Duration::from_secs(1),
         statement_timeout: Duration::from_secs(1),
         retry_delay: Duration::from_millis(5),
     };
-    /// A look at every host 50 times a second.
+    /// Probes every host 50 times per second.
     pub const PROBE: Self = Self { interval: Duration::from_millis(20), ..Self::STEADY };
 }
 
-/// A table's name, as it is put into statements: letters, digits and underscores.
+/// The name of a test table. It has only letters, digits and underscores, so it needs no quoting in
+/// SQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table(String);
 
 impl Table {
-    /// A table of this run alone.
+    /// Returns a unique table name made from `what` and a random suffix.
     pub fn unique(what: &str) -> Self {
         let letters: String = what.chars().filter(char::is_ascii_alphanumeric).collect();
         Self(format!("rows_{letters}_{:08x}", rand::random::<u32>()).to_lowercase())
     }
 
-    /// Its name.
+    /// Returns the name for use in SQL.
     pub fn name(&self) -> &str {
         &self.0
     }
 
-    /// Makes it, on whichever host takes writes, and waits at most `within` for one.
+    /// Creates the table on the primary, waiting at most `within` for a host to accept writes.
     ///
     /// # Errors
-    /// No host takes writes, or the database said no.
+    /// Fails if no host accepts writes, or the statement fails.
     pub async fn create(
         &self,
         access: &DatabaseAccess,
@@ -86,10 +89,10 @@ impl Table {
         session.batch(&sql, within).await
     }
 
-    /// Removes it.
+    /// Drops the table if it exists.
     ///
     /// # Errors
-    /// As [`Table::create`].
+    /// Fails if no host accepts writes, or the statement fails.
     pub async fn drop(&self, access: &DatabaseAccess, within: Duration) -> Result<(), AccessError> {
         let (session, _) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
         session.batch(&format!("DROP TABLE IF EXISTS {}", self.0), within).await

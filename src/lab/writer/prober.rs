@@ -1,5 +1,6 @@
-//! The prober: fresh connections to every host in parallel, a row through each that takes it. It
-//! sees a second primary that a steady client, on one connection, would never meet.
+//! A test client that keeps opening new connections to all hosts in parallel, and inserts a row on
+//! each host that accepts writes. It detects a second primary, which a client with a single
+//! connection would never notice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -12,9 +13,9 @@ use tokio::time::MissedTickBehavior;
 use super::steady::InsertSession;
 use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
 
-/// Probes of one host under way at once: one that swallows everything is asked again while old
-/// questions wait for their deadline; one that is slow is not buried under logins, each of which
-/// costs both sides a password check.
+/// Maximum number of concurrent probes per host. Several are allowed so that an unresponsive host
+/// is probed again while earlier probes time out. The limit keeps a slow host from being flooded
+/// with logins, each of which costs a password check.
 const MAX_CONCURRENT_PROBES: usize = 8;
 
 /// A prober that runs until it is stopped or dropped.
@@ -33,7 +34,8 @@ struct ProberState {
 }
 
 impl Prober {
-    /// Starts probing every host, into a table that exists. Must be called in a tokio runtime.
+    /// Starts probing every host with inserts into an existing table. Must be called in a tokio
+    /// runtime.
     pub fn start(access: DatabaseAccess, table: Table, timing: ClientTiming) -> Self {
         let count = access.hosts.len();
         let shared = Arc::new(ProberState {
@@ -51,7 +53,7 @@ impl Prober {
         Self { shared, tasks }
     }
 
-    /// Stops, waits for the probes under way, and hands the ledger over.
+    /// Stops probing, waits for the probes in progress, and returns the ledger.
     pub async fn stop(mut self) -> Ledger {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}

@@ -1,5 +1,5 @@
-//! The steady writer: one connection, one row every few milliseconds, and at once to the next host
-//! when a host is gone. What it measures is what an application would see.
+//! A test client that inserts a row every few milliseconds on one connection, and moves to the next
+//! host as soon as its host fails. It measures the downtime that an application would see.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,13 +33,13 @@ impl Writer {
         Self { shared, task }
     }
 
-    /// What is known so far. Held for a moment only: the writer waits for it.
+    /// Locks and returns the ledger. Release the guard quickly, because it blocks the writer.
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.shared.ledger.lock()
     }
 
-    /// Waits until a row that was sent at `since` or later is acknowledged, at most `within`; when
-    /// that was, and which host said so.
+    /// Waits for the acknowledgement of a row sent at or after `since`, and returns that insert.
+    /// Returns `None` if `within` passes first.
     pub async fn acked_since(&self, since: Instant, within: Duration) -> Option<WriteAttempt> {
         let deadline = Instant::now() + within;
         loop {
@@ -53,10 +53,11 @@ impl Writer {
         }
     }
 
-    /// Stops after the row that is under way, and hands the ledger over.
+    /// Stops after the insert in progress, and returns the ledger.
     pub async fn stop(mut self) -> Ledger {
         self.shared.stop.store(true, Ordering::Relaxed);
-        // An error is a panic of the task; what it wrote down until then is what there is.
+        // An error means that the task panicked. The ledger still has everything recorded until
+        // then.
         let _ = (&mut self.task).await;
         std::mem::take(&mut *self.shared.ledger.lock())
     }
@@ -68,7 +69,7 @@ impl Drop for Writer {
     }
 }
 
-/// A connection that is ready to take rows.
+/// A session with a prepared `INSERT` statement.
 pub(super) struct InsertSession {
     session: Session,
     insert: Statement,
@@ -87,8 +88,8 @@ impl InsertSession {
         Ok(Self { session, insert, host })
     }
 
-    /// Writes one row; what became of it, why if it is not there for certain, and whether the
-    /// connection is still of use.
+    /// Inserts one row. Returns the attempt, the error message if the row was not acknowledged, and
+    /// whether the connection is still usable.
     pub(super) async fn insert_row(
         &self,
         id: i64,
@@ -120,9 +121,9 @@ impl InsertSession {
     }
 }
 
-/// A single statement that ends in an ERROR was rolled back. FATAL and worse end the session, and
-/// may come after the commit is on disk (an administrator's shutdown during the wait for a
-/// standby); so may the end of the connection.
+/// Classifies a failed insert. An `ERROR` means that the statement was rolled back. A `FATAL` error
+/// or a lost connection leaves the outcome unknown, because it can follow the local commit, as when
+/// the server is shut down while waiting for a standby.
 fn outcome_of_error(error: &tokio_postgres::Error) -> WriteOutcome {
     let Some(server) = error.as_db_error() else { return WriteOutcome::Unknown };
     let is_error = match server.parsed_severity() {
@@ -147,7 +148,7 @@ async fn write_loop(
     let mut ready: Option<InsertSession> = None;
     let (mut next, mut at) = (1_i64, 0);
     let mut ticks = tokio::time::interval(timing.interval);
-    // After a silence it goes on in its rhythm; it does not catch up in a burst.
+    // After an outage, resume at the normal rate instead of catching up in a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !shared.stop.load(Ordering::Relaxed) {
         let Some(one) = &ready else {
@@ -174,7 +175,7 @@ async fn write_loop(
         drop(ledger);
         if !usable {
             ready = None;
-            // One that hangs would take the next deadline too.
+            // Start with the next host, because a hanging host would cost another timeout.
             at = (at + 1) % access.hosts.len().max(1);
         }
     }

@@ -1,4 +1,5 @@
-//! The writer, the prober and the check against a plain PostgreSQL of this test's own.
+//! Tests the lab's writer, prober and row check against a standalone PostgreSQL server that each
+//! test starts.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::{PermissionsExt as _, chown};

@@ -1,4 +1,5 @@
-//! Sessions with the Valkey servers of a lab, and with the nodes' ports for Sentinel's clients.
+//! Client connections to a lab's Valkey servers, and to the coordinators' Sentinel-compatible
+//! ports.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use tokio::task::spawn_blocking;
 use super::DatabaseAccess;
 use crate::network;
 
-/// One connection. It is of no use after a timeout, or after a command whose future was dropped.
+/// A connection that speaks the Valkey protocol. It is unusable after a timeout, or after a
+/// command's future was dropped.
 pub struct Session(Option<RespConnection>);
 
 impl Session {
@@ -47,7 +49,8 @@ impl Session {
     }
 }
 
-/// Asks a node as Sentinel's clients do. Returns the place of the primary among the hosts, if there is one.
+/// Looks up the primary through a coordinator's Sentinel port. Returns the primary's index in
+/// `access.hosts`, or `None` if no such host is reported.
 pub async fn find_primary(
     sentinel: &str,
     service: &str,

@@ -1,4 +1,4 @@
-//! Whether the table holds what was promised.
+//! Checks that a test table contains every acknowledged row, no refused row and no duplicates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,34 +9,34 @@ use super::{AccessError, ClientTiming, DatabaseAccess, Table};
 /// How long reading all rows may take.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is in the table, against what was promised.
+/// The result of comparing a test table with the client's ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct TableVerdict {
-    /// Rows that were acknowledged.
+    /// Number of acknowledged rows.
     pub acked: u64,
-    /// Acknowledged rows that are not there: lost. The reason why Regent exists.
+    /// Ids of acknowledged rows that are missing from the table, which means data loss.
     pub lost: Vec<i64>,
-    /// Rows that are there more than once.
+    /// Ids that occur more than once in the table.
     pub twice: Vec<i64>,
-    /// Rows that are there although the server said that they are not committed.
+    /// Ids of rows that exist although the server reported that they were not committed.
     pub refused_but_there: Vec<i64>,
-    /// Rows with an unknown fate that are there.
+    /// Number of rows with an unknown outcome that exist in the table.
     pub unknown_and_there: u64,
-    /// Which host was asked.
+    /// Index of the host from which the table was read.
     pub host: usize,
 }
 
 impl TableVerdict {
-    /// Nothing was lost, nothing is there that must not be.
+    /// Returns true if no row is lost, duplicated, or present despite being refused.
     pub fn is_good(&self) -> bool {
         self.lost.is_empty() && self.twice.is_empty() && self.refused_but_there.is_empty()
     }
 }
 
-/// Reads the whole table from the present primary, and compares.
+/// Reads the whole table from the current primary, and compares it with the ledger.
 ///
 /// # Errors
-/// No host takes writes within `within`, or the rows cannot be read.
+/// Fails if no host accepts writes within `within`, or the rows cannot be read.
 pub async fn verify(
     access: &DatabaseAccess,
     table: &Table,
@@ -44,7 +44,7 @@ pub async fn verify(
     within: Duration,
 ) -> Result<TableVerdict, AccessError> {
     let (session, host) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
-    // Every row as it lies in the table: an index that lost one, or has it twice, is not believed.
+    // Force a sequential scan, so that a corrupt index cannot hide or duplicate a row.
     session
         .batch("SET enable_indexscan = off; SET enable_indexonlyscan = off", READ_TIMEOUT)
         .await?;

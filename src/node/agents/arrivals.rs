@@ -1,8 +1,9 @@
-//! Admits the streams of agents at a bounded rate, the most important service first.
+//! Rate-limits new agent streams, and admits the most important services first.
 //!
-//! Each new stream is an entry of the log, and its agent is awake for two seconds, at five times its cost at
-//! rest. Without a bound, the agents of a lost node would overload the other nodes, whose agents would then
-//! move too. A stream that waits delays no renewal, and a small fleet never waits.
+//! Each new stream costs a Raft log entry, and two seconds at five times the load of an idle agent.
+//! Without a limit, the agents of a failed coordinator would overload the others, whose agents
+//! would then reconnect too. A waiting stream delays no lease renewal, and a small fleet never
+//! waits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,24 +13,25 @@ use regent_core::id::{InstanceName, ServiceName};
 use regent_core::state::ReplicatedState;
 use tokio::time::{Instant, sleep_until};
 
-/// Between two admissions of a node: 200 each second.
+/// Interval between admissions on one coordinator, which allows 200 per second.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(5);
-/// So many agents are admitted at once after a calm time.
+/// Number of agents that are admitted immediately after an idle period.
 const ADMISSION_BURST: u32 = 100;
-/// An agent gives up its attempt after 700 ms. It is refused before that, and tries the next node.
+/// Longest wait for admission. An agent gives up after 700 ms, so it is refused before that and
+/// tries the next coordinator.
 const MAX_ADMISSION_WAIT: Duration = Duration::from_millis(500);
 
-/// The order of admission: the least goes first.
+/// Admission priority of an agent. Lower values are admitted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AdmissionRank {
-    /// No role change waits for the agent.
+    /// True if no failover or switchover is waiting for the agent.
     is_idle: bool,
     tier: u32,
     is_standby: bool,
 }
 
 impl AdmissionRank {
-    /// The rank of an instance's agent.
+    /// Computes the admission priority of an instance's agent.
     pub fn of(state: &ReplicatedState, service: &ServiceName, instance: &InstanceName) -> Self {
         let role = state.roles().get(service);
         Self {
@@ -43,7 +45,7 @@ impl AdmissionRank {
     }
 }
 
-/// The agents that wait at this node.
+/// Rate-limited queue of the agents that wait to connect to this coordinator.
 #[derive(Debug, Default)]
 pub struct AgentAdmissionQueue(Mutex<AdmissionQueueState>);
 
@@ -51,11 +53,11 @@ pub struct AgentAdmissionQueue(Mutex<AdmissionQueueState>);
 struct AdmissionQueueState {
     waiting: BTreeSet<(AdmissionRank, u64)>,
     count: u64,
-    /// The instant at which the rate has paid for all admissions so far.
+    /// The instant at which the rate limit has caught up with all admissions so far.
     caught_up_at: Option<Instant>,
 }
 
-/// A place in the line, which is given up with the call.
+/// An agent's position in the queue. Dropping it removes the agent from the queue.
 struct QueueTicket<'a>(&'a AgentAdmissionQueue, (AdmissionRank, u64));
 
 impl Drop for QueueTicket<'_> {
@@ -65,7 +67,7 @@ impl Drop for QueueTicket<'_> {
 }
 
 impl AdmissionQueueState {
-    /// Admits the agent at `place`, or returns when to ask again.
+    /// Admits the agent at this queue position, or returns the time at which to retry.
     fn admit(&mut self, place: (AdmissionRank, u64), now: Instant) -> Result<(), Instant> {
         let paid_at = self.caught_up_at.map_or(now, |at| at.max(now));
         let ahead = self.waiting.range(..place).take(2 * ADMISSION_BURST as usize).count() as u32;
@@ -79,7 +81,7 @@ impl AdmissionQueueState {
 }
 
 impl AgentAdmissionQueue {
-    /// Waits for the turn of an agent. Returns `false` if its turn does not come in time.
+    /// Waits until the agent is admitted. Returns `false` on timeout.
     pub async fn admit(&self, rank: AdmissionRank) -> bool {
         let until = Instant::now() + MAX_ADMISSION_WAIT;
         let place = {

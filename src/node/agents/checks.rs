@@ -1,8 +1,8 @@
-//! Questions to agents: whether PostgreSQL would take settings before these are declared, and for the keys
-//! of a verification.
+//! Queries that coordinators send to agents: whether PostgreSQL would accept settings before they
+//! are declared, and which keys a data verification has reported.
 //!
-//! Nothing rests on an answer but the convenience of operators: an agent checks settings again before it
-//! writes them. No node keeps an answer.
+//! The answers are only a convenience for operators and are not stored. An agent validates settings
+//! again before it writes them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,29 +25,31 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::context::NodeContext;
 
-/// PostgreSQL starts once for each parameter, which takes some milliseconds.
+/// Timeout for a query to an agent. A settings check starts PostgreSQL once per parameter, which
+/// takes a few milliseconds each time.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Questions that one agent may have open.
+/// Maximum number of queued queries per agent.
 const MAX_QUEUED_QUERIES: usize = 4;
 
-/// A question, and where its answer goes.
+/// A query for an agent, with the channel for its reply.
 pub enum AgentQuery {
-    /// Whether PostgreSQL would take these settings.
+    /// Checks whether PostgreSQL would accept these settings.
     Settings(SettingsCheck, oneshot::Sender<SettingsCheckResult>),
-    /// The keys of this verification.
+    /// Fetches the keys of the verification with this id.
     Keys(Revision, oneshot::Sender<DifferingRowKeys>),
 }
 
 type QueriedInstance = (ServiceName, InstanceName);
 
-/// The agents on this node that answer.
+/// Registry of the agents on this coordinator that support queries.
 #[derive(Default)]
 pub struct SettingsChecks {
     agents: Mutex<BTreeMap<QueriedInstance, mpsc::Sender<AgentQuery>>>,
 }
 
 impl SettingsChecks {
-    /// An agent that answers has attached. It is asked until the receiver is dropped.
+    /// Registers an agent that supports queries. It receives them until the returned receiver is
+    /// dropped.
     pub fn register(
         &self,
         service: &ServiceName,
@@ -58,7 +60,7 @@ impl SettingsChecks {
         asked
     }
 
-    /// Asks all agents of a service on this node, each for the parameters of its own instance.
+    /// Has each agent of the service on this coordinator check the settings of its own instance.
     pub async fn check_local_agents(
         &self,
         service: &ServiceName,
@@ -83,7 +85,8 @@ impl SettingsChecks {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Asks one agent for the keys of a verification; `None`: it is not on this node, or does not answer.
+    /// Fetches the keys of a verification from one agent. Returns `None` if the agent is not
+    /// connected here or does not reply.
     pub async fn keys(&self, agent: &QueriedInstance, id: Revision) -> Option<DifferingRowKeys> {
         let (answer, answered) = oneshot::channel();
         self.agents.lock().get(agent)?.try_send(AgentQuery::Keys(id, answer)).ok()?;
@@ -92,7 +95,8 @@ impl SettingsChecks {
 }
 
 impl NodeContext {
-    /// Asks the agent that has run a verification for its keys, at whichever node it is attached to.
+    /// Fetches the keys of a verification from the agent that ran it, through whichever coordinator
+    /// the agent is connected to.
     pub async fn verification_keys(
         &self,
         agent: &QueriedInstance,
@@ -130,7 +134,7 @@ impl NodeContext {
         ))
     }
 
-    /// Asks the agents of a service at all nodes.
+    /// Has the service's agents on all coordinators check the settings.
     pub async fn check_settings(
         &self,
         service: &ServiceName,
@@ -159,7 +163,7 @@ impl NodeContext {
         let settings = Some(settings_to_proto(settings));
         let message = CheckSettingsRequest { service: service.to_string(), settings };
         let request = self.peers.request(message, QUERY_TIMEOUT);
-        // A node of an older release does not know the question.
+        // A coordinator of an older release does not implement this call.
         let answer = tokio::time::timeout(QUERY_TIMEOUT, peer.check_settings(request)).await;
         let Ok(Ok(answer)) = answer else { return Vec::new() };
         let one = |one: InstanceChecked| {
@@ -172,7 +176,7 @@ impl NodeContext {
     }
 }
 
-/// The answers for another node.
+/// Converts the agents' results into the response for another coordinator.
 pub fn results_to_proto(all: Vec<(InstanceName, SettingsCheckResult)>) -> CheckSettingsResponse {
     let one = |(instance, checked): (InstanceName, SettingsCheckResult)| InstanceChecked {
         instance: instance.to_string(),

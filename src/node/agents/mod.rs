@@ -1,15 +1,15 @@
-//! Instance agents, as one node sees them (protocol.md D).
+//! The coordinator's side of its connections to instance agents.
 //!
 //! ```text
-//! apply ─► ServiceRows ──────────────────────► Stream (one per agent): instructions, answers to asks
-//!                                                │ observations, loss
+//! apply ─► ServiceRows ──────────────────────► stream (one per agent): instructions, replies
+//!                                                │ observations, disconnects
 //!                                                ▼
-//!          ObservationStore (leader) ◄─ batches ─ Relay (every node with streams)
+//!          ObservationStore (leader) ◄─ batches ─ Relay (on every coordinator with agents)
 //! ```
 //!
-//! Nothing here decides: what an agent asks for is judged by `apply`, what it is told is the row of
-//! the applied state, and what it sees goes into the leader's memory. A node that is behind tells an
-//! old directive; the agent refuses whatever is below what it has obeyed (S4).
+//! This module decides nothing: `apply` validates the agents' requests, instructions come from the
+//! applied state, and observations go to the leader's memory. A lagging coordinator may send an
+//! outdated instruction, which the agent refuses under the stale command rule (S4).
 
 pub mod arrivals;
 pub mod checks;

@@ -1,8 +1,8 @@
-//! The leader's hot facts: the newest observation of each declared instance, no matter which node
-//! relays it.
+//! The Raft leader's in-memory store of the newest observation of each declared instance, whichever
+//! coordinator relayed it.
 //!
-//! Nothing here outlives leadership. It must never hold more than the declared instances of the
-//! existing services, whatever nodes and agents send.
+//! The store is cleared when leadership ends. It accepts only declared instances of existing
+//! services, so its size is bounded whatever coordinators and agents send.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,27 +15,25 @@ use regent_core::state::ReplicatedState;
 use regent_core::time::{ClockReading, Micros};
 use tokio::sync::Notify;
 
-/// Something an agent said, or that its stream is gone.
+/// An agent's observation, or the loss of its stream, as relayed to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayedReport {
-    /// Of which service.
     pub service: ServiceName,
-    /// Which instance.
     pub instance: InstanceName,
-    /// The stream of the relaying node over which it was said; rises there.
+    /// Number of the agent's stream on the relaying coordinator. Later streams have higher numbers.
     pub stream: u64,
-    /// How long relays had it.
+    /// Time that the report has spent waiting in relays.
     pub age: Micros,
-    /// What it saw; `None`: nothing was said on this stream.
+    /// The agent's observation, or `None` if it has reported nothing on this stream.
     pub observation: Option<Observation>,
-    /// Whether the stream is gone.
+    /// True if the agent's stream has ended.
     pub lost: bool,
 }
 
-/// The node and its stream that said the newest.
+/// The coordinator and stream number that delivered an instance's newest observation.
 type ReportSource = (NodeId, u64);
 
-/// The facts and where they came from.
+/// The newest observation of each instance, and the stream that delivered it.
 #[derive(Debug, Default)]
 pub struct ObservationStore {
     inner: Mutex<ObservationState>,
@@ -46,13 +44,13 @@ pub struct ObservationStore {
 struct ObservationState {
     facts: LeaderFacts,
     sources: BTreeMap<ServiceName, BTreeMap<InstanceName, ReportSource>>,
-    /// The nodes whose process has ended, and that have relayed nothing since.
+    /// Coordinators whose process has ended, and that have relayed nothing since.
     ended_relays: BTreeSet<NodeId>,
-    /// Whether this node leads: else nothing is kept.
+    /// True while this coordinator leads. Otherwise nothing is stored.
     open: bool,
 }
 
-/// The facts, locked.
+/// Lock guard that gives read access to the observations.
 pub struct ObservationsGuard<'a>(MutexGuard<'a, ObservationState>);
 
 impl std::ops::Deref for ObservationsGuard<'_> {
@@ -68,12 +66,14 @@ fn is_declared(state: &ReplicatedState, service: &ServiceName, instance: &Instan
 }
 
 impl ObservationStore {
-    /// This node leads: the store takes facts from now on. Returns whether it took none before.
+    /// Starts accepting reports, because this coordinator now leads. Returns true if the store was
+    /// closed before.
     pub fn open(&self) -> bool {
         !std::mem::replace(&mut self.inner.lock().open, true)
     }
 
-    /// This node does not lead (any more): what was known is forgotten.
+    /// Discards all observations and stops accepting reports, because this coordinator does not
+    /// lead.
     pub fn close(&self) {
         let mut inner = self.inner.lock();
         if inner.open {
@@ -81,7 +81,8 @@ impl ObservationStore {
         }
     }
 
-    /// Takes what node `from` relays. `false`: this node does not lead, nothing was taken.
+    /// Stores the reports relayed by coordinator `from`. Returns `false` and stores nothing if this
+    /// coordinator does not lead.
     pub fn record_batch(
         &self,
         state: &ReplicatedState,
@@ -108,7 +109,8 @@ impl ObservationStore {
         true
     }
 
-    /// The process of a node has ended. It can no longer say that the stream of an agent has broken.
+    /// Records that a coordinator's process has ended, so that it can no longer report broken agent
+    /// streams.
     pub fn relay_ended(&self, node: NodeId, now: ClockReading) {
         let mut inner = self.inner.lock();
         if inner.open && inner.ended_relays.insert(node) {
@@ -120,26 +122,27 @@ impl ObservationStore {
         }
     }
 
-    /// The leader calls the agents of these services.
+    /// Records that the leader has sent a wake-up call to the agents of these services.
     pub fn record_wake_up(&self, services: &[ServiceName], now: ClockReading) {
         let mut inner = self.inner.lock();
         services.iter().for_each(|service| inner.facts.record_wake_call(service, now));
     }
 
-    /// A service was changed or removed: facts of instances that are no longer declared are
-    /// dropped.
+    /// Drops a changed or removed service's observations if one of the observed instances is no
+    /// longer declared.
     pub fn service_changed(&self, state: &ReplicatedState, service: &ServiceName) {
         let mut inner = self.inner.lock();
         let Some(sources) = inner.sources.get(service) else { return };
         if !sources.keys().all(|instance| is_declared(state, service, instance)) {
-            // All facts of the service go: the remaining instances report again within one
+            // Drop all observations of the service. The remaining instances report again within one
             // interval.
             inner.sources.remove(service);
             inner.facts.forget(service);
         }
     }
 
-    /// Notes the routers of a service whose operation waits for them, if this node leads.
+    /// Records the routers of a service whose operation waits for them. Does nothing unless this
+    /// coordinator leads.
     pub fn record_routers(&self, service: &ServiceName, routers: RouterProgress) {
         let mut inner = self.inner.lock();
         if inner.open && inner.facts.routers(service) != Some(&routers) {
@@ -149,17 +152,18 @@ impl ObservationStore {
         }
     }
 
-    /// Forgets the routers of all other services: no operation waits for them any more.
+    /// Forgets the routers of every service for which `is_awaited` is false.
     pub fn retain_routers(&self, is_awaited: impl Fn(&ServiceName) -> bool) {
         self.inner.lock().facts.retain_routers(is_awaited);
     }
 
-    /// The facts. Locked after the state, if both are.
+    /// Locks the observations. A caller that also needs the state lock must take that one first.
     pub fn facts(&self) -> ObservationsGuard<'_> {
         ObservationsGuard(self.inner.lock())
     }
 
-    /// Returns when something new was heard since the last return. What only grows or counts is no news.
+    /// Waits until a significant change has arrived since the last call. Advancing positions and
+    /// counters are not significant.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -171,7 +175,8 @@ impl ObservationState {
         let source = (from, stream);
         if let Some(observation) = observation {
             let before = self.facts.latest_report(&service, &instance).map(|fact| fact.received_at);
-            // A relay may repeat an old observation. What another relay has said since is newer.
+            // A relay may resend an old observation, which must not replace a newer one from
+            // another relay.
             let is_older = before.is_some_and(|heard| heard.since(now.minus(age)) > Micros(0));
             if !is_older {
                 self.facts.record_observation(&service, &instance, observation, age, now);
@@ -180,7 +185,7 @@ impl ObservationState {
             }
         }
         let newest = self.sources.get(&service).and_then(|sources| sources.get(&instance));
-        // The agent may speak over another stream by now.
+        // Ignore the loss of an old stream if the agent already reports over another.
         if lost && newest == Some(&source) {
             self.facts.record_disconnect(&service, &instance, now);
         }
@@ -189,8 +194,9 @@ impl ObservationState {
         }
     }
 
-    /// The stream of an agent whose node has ended counts as broken once its database refuses connections
-    /// too. The node's other agents are moving to the next node, and a verdict would wake their services.
+    /// Marks an agent's stream as lost if its coordinator has ended and its database also refuses
+    /// connections. The coordinator's other agents are merely reconnecting, and suspecting them
+    /// would needlessly wake their idle services.
     fn mark_orphans_lost(&mut self, service: &ServiceName, now: ClockReading) {
         for (instance, (node, _)) in self.sources.get(service).into_iter().flatten() {
             if self.ended_relays.contains(node) && self.facts.is_refused(service, instance, now) {

@@ -1,9 +1,10 @@
-//! From the agents' streams of this node to the leader: the newest observation of each, in batches.
+//! Forwards the newest observation of each agent on this coordinator to the Raft leader, in
+//! batches.
 //!
-//! An observation that is not sent yet is replaced by the next one, so a slow leader costs memory
-//! for one observation of each attached agent and no more. After a change of leader all of them are
-//! sent again at once: a new leader knows nothing. Its age is counted from when it reached this
-//! node; the time on the way to the leader is not known and makes it look younger by that much.
+//! A newer observation replaces an unsent one, so a slow leader costs at most one observation per
+//! agent in memory. After a leader change, all observations are sent again. An observation's age
+//! starts when it reaches this coordinator and excludes the transit time to the leader, so it
+//! appears slightly younger than it is.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,36 +27,38 @@ use tokio::sync::{Notify, watch};
 use super::observations::RelayedReport;
 use crate::context::NodeContext;
 
-/// What is not urgent waits this long for more: a tenth of the interval at which agents speak.
+/// Time that non-urgent reports wait to be batched. It is a tenth of the agents' reporting
+/// interval.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// The same for the reports of agents that leave out beats.
+/// Time that the reports of idle agents wait to be batched.
 const IDLE_BATCH_DELAY: Duration = Duration::from_millis(80);
-/// Facts in one message: some hundred KiB usually, 6 MiB if every agent says as much as it may.
+/// Maximum number of reports in one message. That is usually a few hundred KiB, and at most 6 MiB.
 pub const MAX_BATCH_REPORTS: usize = 256;
-/// Longest wait for the leader to take a batch; the next try carries what is newest then.
+/// Timeout for sending a batch to the leader. A retry carries the newest observations.
 const SEND_TIMEOUT: Duration = Duration::from_millis(500);
-/// A leader judges instances only while a majority has answered it within this time.
+/// The leader updates the health of routed instances only if a majority has acknowledged it within
+/// this time.
 const MAX_QUORUM_ACK_AGE_MS: u64 = 2_000;
 
 type RelayKey = (ServiceName, InstanceName);
 
-/// What the streams of this node said last.
+/// Buffers the latest report of each agent on this coordinator until the leader has received it.
 #[derive(Default)]
 pub struct Relay {
     inner: Mutex<RelayBuffer>,
-    /// There is something to send.
+    /// Signalled when any report is queued.
     waiting: Notify,
-    /// There is something of an agent that reports at each beat.
+    /// Signalled when a report is urgent or comes from an agent that is not idle.
     soon: Notify,
-    /// There is something that must not wait for more.
+    /// Signalled when a report must be sent without a batching delay.
     urgent: Notify,
 }
 
 #[derive(Default)]
 struct RelayBuffer {
     rows: BTreeMap<RelayKey, RelayEntry>,
-    /// The unsent rows, with the longest wait first. In the order of names, the last agents of a busy node
-    /// would look silent.
+    /// Keys of the unsent rows, oldest first. If they were sent in name order, the last agents of a
+    /// busy coordinator would appear unresponsive.
     queue: VecDeque<RelayKey>,
     last_stream_number: u64,
 }
@@ -77,7 +80,7 @@ impl RelayEntry {
     }
 }
 
-/// One agent's stream; its end is told to the leader when this is dropped.
+/// Handle for one agent's stream. Dropping it reports the end of the stream to the leader.
 pub struct RelayHandle {
     relay: Arc<Relay>,
     clock: Arc<dyn Clock>,
@@ -87,7 +90,7 @@ pub struct RelayHandle {
 }
 
 impl Relay {
-    /// An agent attached to this node.
+    /// Registers the stream of an agent that has connected to this coordinator.
     pub fn attach(
         self: &Arc<Self>,
         clock: Arc<dyn Clock>,
@@ -98,7 +101,7 @@ impl Relay {
         inner.last_stream_number += 1;
         let (stream, key) = (inner.last_stream_number, (service.clone(), instance.clone()));
         let (received_at, wake_up) = (clock.now(), Arc::new(Notify::new()));
-        // What an earlier stream of the same agent said is of no use any more.
+        // Replace whatever an earlier stream of the same agent reported.
         let row = RelayEntry {
             stream,
             observation: None,
@@ -111,24 +114,25 @@ impl Relay {
         RelayHandle { relay: self.clone(), clock, key, stream, wake_up }
     }
 
-    /// Agents attached, or gone and not told yet.
+    /// Returns the number of connected agents, plus disconnected ones not yet reported to the
+    /// leader.
     pub fn count(&self) -> usize {
         self.inner.lock().rows.len()
     }
 
-    /// Whether something waits to be sent.
+    /// True if a report is waiting to be sent.
     #[cfg(test)]
     pub fn has_news(&self) -> bool {
         self.inner.lock().rows.values().any(|row| row.unsent)
     }
 
-    /// Whether an agent is gone and the leader has not been told.
+    /// True if an agent has disconnected and the leader has not yet been notified.
     #[cfg(test)]
     pub fn has_lost(&self) -> bool {
         self.inner.lock().rows.values().any(|row| row.lost)
     }
 
-    /// Everything is to be sent (again).
+    /// Queues every agent's latest observation again.
     fn requeue_all(&self) {
         let RelayBuffer { rows, queue, .. } = &mut *self.inner.lock();
         for (key, row) in rows.iter_mut().filter(|(_, row)| row.observation.is_some()) {
@@ -136,8 +140,8 @@ impl Relay {
         }
     }
 
-    /// Asks the resting agents of these services for a report. An agent of an older release never rests, and
-    /// would not understand the question.
+    /// Requests a report from the idle agents of these services. Agents of older releases, which
+    /// would not understand the request, are never idle.
     pub fn wake_idle_agents(&self, services: &[String]) {
         let services: BTreeSet<&str> = services.iter().map(String::as_str).collect();
         for ((service, _), row) in &self.inner.lock().rows {
@@ -158,7 +162,7 @@ impl Relay {
         }
     }
 
-    /// Returns when there is something to send and it has waited for more.
+    /// Waits until a report is queued and its batching delay has passed.
     async fn wait_for_batch(&self) {
         self.waiting.notified().await;
         if tokio::time::timeout(IDLE_BATCH_DELAY, self.soon.notified()).await.is_ok() {
@@ -166,7 +170,7 @@ impl Relay {
         }
     }
 
-    /// What is to be sent, up to a message full; it counts as sent.
+    /// Dequeues up to one message of reports, and marks them as sent.
     fn take_batch(&self, now: ClockReading) -> Vec<RelayedReport> {
         let RelayBuffer { rows, queue, .. } = &mut *self.inner.lock();
         let fact = |key: RelayKey| {
@@ -184,7 +188,8 @@ impl Relay {
         std::iter::from_fn(|| queue.pop_front()).filter_map(fact).take(MAX_BATCH_REPORTS).collect()
     }
 
-    /// The leader has taken these facts, or not.
+    /// Queues the sent reports again if the leader did not accept them, and forgets disconnected
+    /// agents once it has.
     fn finish_batch(&self, sent: &[RelayKey], taken: bool) {
         let RelayBuffer { rows, queue, .. } = &mut *self.inner.lock();
         for key in sent {
@@ -200,7 +205,7 @@ impl Relay {
 }
 
 impl RelayHandle {
-    /// The agent said what it sees.
+    /// Stores the agent's newest observation and queues it for the leader.
     pub fn record_observation(&self, seen: Observation) {
         let (now, may_wait) = (self.clock.now(), seen.idle_interval_ms > TICK_INTERVAL.as_ms());
         let RelayBuffer { rows, queue, .. } = &mut *self.relay.inner.lock();
@@ -212,7 +217,7 @@ impl RelayHandle {
         self.relay.notify_sender(is_urgent, may_wait);
     }
 
-    /// Returns when the leader calls the agent.
+    /// Waits until the leader sends this agent a wake-up call.
     pub async fn wait_for_wake_up(&self) {
         self.wake_up.notified().await;
     }
@@ -223,7 +228,7 @@ impl Drop for RelayHandle {
         let RelayBuffer { rows, queue, .. } = &mut *self.relay.inner.lock();
         let Some(row) = rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else { return };
         if row.observation.is_none() {
-            // The leader has never heard of this stream.
+            // The stream reported nothing, so the leader does not know of it.
             rows.remove(&self.key);
             return;
         }
@@ -236,7 +241,7 @@ impl Drop for RelayHandle {
 /// The leader and its term.
 type LeaderTerm = (Option<NodeId>, u64);
 
-/// Returns once there is another leader, or another term, than `told` says.
+/// Waits until the leader or the term differs from `known`.
 async fn wait_for_leader_change(
     status: &mut watch::Receiver<ConsensusStatus>,
     known: LeaderTerm,
@@ -245,26 +250,25 @@ async fn wait_for_leader_change(
     let led = status.wait_for(other).await.map(|s| (s.leader, s.term));
     match led {
         Ok(led) => led,
-        // Consensus is gone, and so is this node.
+        // Raft has stopped, so this coordinator is shutting down.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Where the WAL of a service's primary ended when its agent reported last.
+/// Returns the WAL end position that the service's running primary last reported.
 fn primary_wal_end(
     state: &ReplicatedState,
     facts: &LeaderFacts,
     service: &ServiceName,
 ) -> Option<Lsn> {
     let holder = state.roles().get(service)?.holder.as_ref()?;
-    // The WAL that only a dead primary has cannot reach a standby, so its end does not count.
+    // Ignore a dead primary's position, because its remaining WAL cannot reach a standby.
     let fact =
         facts.latest_report(service, holder).filter(|fact| fact.disconnected_at.is_none())?;
     let runs = fact.observation.run_state == ServerRunState::Primary;
     fact.observation.position.filter(|_| runs).map(|position| position.end)
 }
 
-/// A fact for the wire.
 fn report_to_proto(known: &RelayedReport) -> AgentFact {
     AgentFact {
         service: known.service.to_string(),
@@ -277,7 +281,8 @@ fn report_to_proto(known: &RelayedReport) -> AgentFact {
 }
 
 impl NodeContext {
-    /// Sends what agents of this node say to the leader, until the node stops.
+    /// Forwards the reports of this coordinator's agents to the leader, until the coordinator
+    /// stops.
     pub async fn relay_forever(self: Arc<Self>) {
         let mut status = self.leadership.watch();
         let mut known: LeaderTerm = (None, 0);
@@ -303,15 +308,16 @@ impl NodeContext {
                 if !taken {
                     tokio::time::sleep(BATCH_DELAY).await;
                 } else if is_all {
-                    // What came meanwhile waits for more, unless it is urgent. In a fleet something always
-                    // has.
+                    // Reports that arrived meanwhile wait for the next batch unless they are
+                    // urgent. In a large fleet there always are some.
                     break;
                 }
             }
         }
     }
 
-    /// Q3: calls the resting agents of these services, at all nodes. The decider repeats a call that is lost.
+    /// Wakes the idle agents of these services on all coordinators, under the idle agent wake-up
+    /// rule (Q3). The decision logic repeats a lost call.
     pub fn wake_agents(&self, services: &[ServiceName]) {
         self.observations.record_wake_up(services, self.clock.now());
         let services: Vec<String> = services.iter().map(ToString::to_string).collect();
@@ -338,7 +344,8 @@ impl NodeContext {
         }
     }
 
-    /// Takes what agents said, as the leader; `false`: this node does not lead.
+    /// Processes a batch of agent reports on the leader. Returns `false` if this coordinator does
+    /// not lead.
     pub fn accept_reports(&self, from: NodeId, batch: Vec<RelayedReport>) -> bool {
         let (now, state) = (self.clock.now(), self.state.read());
         let of: Vec<RelayKey> =
@@ -361,7 +368,8 @@ impl NodeContext {
             }
         });
         drop(state);
-        // A leader that is cut off hears nothing of other nodes' agents. So what it knows stays.
+        // An isolated leader receives no reports from the agents of other coordinators, so it
+        // leaves the routes' health unchanged.
         let leads = self.consensus.quorum_ack_age_ms();
         let leads = leads.is_some_and(|age_ms| age_ms <= MAX_QUORUM_ACK_AGE_MS);
         for (service, instance, fact, head) in &known {
@@ -370,7 +378,7 @@ impl NodeContext {
         true
     }
 
-    /// Hands facts to the leader. Returns whether the leader has taken them.
+    /// Sends a batch of reports to the leader. Returns true if the leader accepted it.
     async fn send_reports_to_leader(&self, batch: Vec<RelayedReport>) -> bool {
         if self.leadership.is_leader() {
             return self.accept_reports(self.node, batch);

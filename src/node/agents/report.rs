@@ -1,7 +1,8 @@
-//! What the leader's decider said last of each service. It tells operators why nothing happens.
+//! Keeps the leader's latest explanation for each service, which tells operators why Regent is
+//! acting or waiting.
 //!
-//! A line belongs to the service that it begins with: `orders: ...`. A line that comes again at the
-//! next look is kept, and not logged again.
+//! Each line starts with the name of its service, as in `orders: ...`. A line that the next
+//! reconcile pass repeats is kept, but not logged again.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +12,29 @@ use regent_core::decide::roles::verdict::PrimaryVerdict;
 use regent_core::id::ServiceName;
 use regent_core::time::WallMs;
 
-/// Lines of one service: more than a person reads, of which the newest are kept.
+/// Maximum number of lines per service. The newest lines are kept.
 const MAX_LINES: usize = 32;
 
-/// A line and when it was said first.
+/// A line of explanation, with the time at which it first appeared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimestampedLine {
-    /// When it was first said in a row.
+    /// Time since which the line has been repeated without interruption.
     pub at: WallMs,
-    /// What.
     pub line: DecisionLine,
 }
 
-/// The newest lines.
+/// The latest explanation lines of each service, and the counts of primary health verdicts.
 #[derive(Debug, Default)]
 pub struct DecisionReports {
     lines: Mutex<BTreeMap<String, Vec<TimestampedLine>>>,
     verdicts: Mutex<BTreeMap<PrimaryVerdict, u64>>,
-    /// Why the log has refused the last proposal about each service.
+    /// Reason why the state machine rejected each service's last proposal.
     refusals: Mutex<BTreeMap<String, String>>,
 }
 
 impl DecisionReports {
-    /// Takes the report of one look; returns the lines that were not said at the one before. What
-    /// was said of a service stays until something else is said of it.
+    /// Stores the lines of one reconcile pass, and returns those that are new. A service's lines
+    /// remain until a pass produces other lines for it.
     pub fn record_lines(&self, report: Vec<DecisionLine>, at: WallMs) -> Vec<DecisionLine> {
         if report.is_empty() {
             return Vec::new();
@@ -64,7 +64,7 @@ impl DecisionReports {
         news
     }
 
-    /// How many primaries each verdict was found of at the last look.
+    /// Counts the primaries by their health verdict in the last reconcile pass.
     pub fn count_verdicts(&self, found: impl Iterator<Item = PrimaryVerdict>) {
         let mut verdicts = self.verdicts.lock();
         verdicts.clear();
@@ -73,17 +73,18 @@ impl DecisionReports {
         }
     }
 
-    /// The same, counted already.
+    /// Replaces the number of primaries per health verdict.
     pub fn set_verdicts(&self, counts: BTreeMap<PrimaryVerdict, u64>) {
         *self.verdicts.lock() = counts;
     }
 
-    /// The counts.
+    /// Returns the number of primaries per health verdict.
     pub fn verdicts(&self) -> BTreeMap<PrimaryVerdict, u64> {
         self.verdicts.lock().clone()
     }
 
-    /// Keeps the fate of a service's last proposal: `None` if it took effect. Returns whether that is news.
+    /// Records why a service's last proposal was rejected, or `None` if it took effect. Returns
+    /// true if the outcome changed.
     pub fn set_rejection(&self, service: &ServiceName, why: Option<String>) -> bool {
         let mut refusals = self.refusals.lock();
         match why {
@@ -92,7 +93,8 @@ impl DecisionReports {
         }
     }
 
-    /// What was said last of `service`. A proposal that the log has refused is no action.
+    /// Returns the latest lines for `service`. If the last proposal was rejected, its lines are
+    /// marked as not acted on.
     pub fn lines_for(&self, service: &ServiceName) -> Vec<TimestampedLine> {
         let mut all = self.lines.lock().get(service.as_str()).cloned().unwrap_or_default();
         if let Some(why) = self.refusals.lock().get(service.as_str()) {
@@ -104,13 +106,13 @@ impl DecisionReports {
         all
     }
 
-    /// Only what is said of services that `exist` is kept.
+    /// Drops the lines and rejections of services that no longer exist.
     pub fn keep_only(&self, exist: impl Fn(&str) -> bool) {
         self.lines.lock().retain(|service, _| service.is_empty() || exist(service));
         self.refusals.lock().retain(|service, _| exist(service));
     }
 
-    /// Another node leads.
+    /// Discards everything, because this coordinator no longer leads.
     pub fn clear(&self) {
         self.lines.lock().clear();
         self.verdicts.lock().clear();

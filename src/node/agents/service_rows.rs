@@ -1,9 +1,8 @@
-//! The rows of services as applied on this node. Agents' streams and watches of operations read
-//! them, because they must know of every change of a few services.
+//! Publishes the applied rows of individual services to agent streams and operation watches on this
+//! coordinator.
 //!
-//! The board is fed with the state locked, so it only stores shared rows and wakes its followers.
-//! It has levels, not events: a follower that looks late sees the newest rows, and misses nothing
-//! that still matters.
+//! Updates run while the state is locked, so they only store shared rows and wake the subscribers.
+//! A slow subscriber skips intermediate versions and sees the newest rows.
 
 use std::collections::HashMap;
 
@@ -17,19 +16,19 @@ use tonic::Status;
 
 pub use regent_core::agent::instruct::InstructionRows;
 
-/// Watches of rows on one node at most: one for each instance of every service that the cluster may
-/// have, were all of them attached here.
+/// Maximum number of subscribers on one coordinator: enough for every instance that the cluster may
+/// have.
 const MAX_SUBSCRIBERS: usize = 65_536;
 
-/// The rows that are followed on this node.
+/// Watch channels for the services that have subscribers on this coordinator.
 #[derive(Debug, Default)]
 pub struct ServiceRows {
     inner: Mutex<RowChannels>,
-    /// The services that have changed since the leader's last look at roles.
+    /// Services that have changed since the leader's last reconcile pass.
     touched: Mutex<ChangedServices>,
-    /// Something changed that the leader's duty for roles looks at.
+    /// Wakes the leader's reconcile loop when a service changes.
     roles_changed: Notify,
-    /// The same, for the leader's look at routers that are waited for.
+    /// Wakes the leader's task that waits for routers when a service changes.
     router_wait_changed: Notify,
 }
 
@@ -40,16 +39,18 @@ struct RowChannels {
 }
 
 impl ServiceRows {
-    /// An entry was applied; `state` is the state after it.
+    /// Publishes the changes of an applied entry. `state` already includes the entry.
     pub fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
-        // What is told of a row depends on the cluster's level.
+        // The instructions derived from a row depend on the cluster's feature level, so republish
+        // everything.
         if [RowChange::Incarnation, RowChange::Cluster]
             .iter()
             .any(|it| applied.changes.contains(it))
         {
             return self.installed(state);
         }
-        // P3: a new primary gets the order for its site together with its role.
+        // In an active-active pair, a new primary receives its site's write gates together with its
+        // role, as the write gate initialization rule (P3) requires.
         let sites =
             state.pairs_touched(&applied.changes).into_iter().flat_map(|pair| &pair.spec.sites);
         for site in sites {
@@ -75,7 +76,7 @@ impl ServiceRows {
         }
     }
 
-    /// The whole state was replaced.
+    /// Republishes all rows after the whole state was replaced.
     pub fn installed(&self, state: &ReplicatedState) {
         *self.touched.lock() = ChangedServices::All;
         self.roles_changed.notify_one();
@@ -87,10 +88,11 @@ impl ServiceRows {
         }
     }
 
-    /// Follows the rows of `service`, from those of `state` on.
+    /// Subscribes to the rows of `service`, starting with those in `state`.
     ///
     /// # Errors
-    /// UNAVAILABLE while the node stops, RESOURCE_EXHAUSTED for too many.
+    /// Returns UNAVAILABLE while the coordinator stops, and RESOURCE_EXHAUSTED if there are too
+    /// many subscribers.
     pub fn subscribe(
         &self,
         state: &ReplicatedState,
@@ -110,8 +112,8 @@ impl ServiceRows {
             return Err(quota("max_followers", text));
         }
         let sender = inner.rows.entry(service.clone());
-        // Rows that are here are as new as the state, even if their last follower has gone: the next
-        // change takes them away.
+        // An existing channel is always current, even without subscribers, because a change either
+        // updates or removes it.
         let sender = sender
             .or_insert_with(|| watch::Sender::new(InstructionRows::from_state(state, service)));
         Ok(sender.subscribe())
@@ -122,17 +124,18 @@ impl ServiceRows {
         self.touched.lock().take()
     }
 
-    /// Returns when rows of some service changed since the last return.
+    /// Waits until the rows of any service have changed since the last call.
     pub async fn roles_changed(&self) {
         self.roles_changed.notified().await;
     }
 
-    /// As [`Self::roles_changed`], for the look at routers. One task waits for each of the two.
+    /// Like [`Self::roles_changed`], for the task that waits for routers. Each of the two signals
+    /// has one waiting task.
     pub async fn router_wait_changed(&self) {
         self.router_wait_changed.notified().await;
     }
 
-    /// The node stops: every follower is told by the end of its rows.
+    /// Closes all subscriptions, because the coordinator is stopping.
     pub fn close(&self) {
         let mut inner = self.inner.lock();
         inner.closed = true;
@@ -143,7 +146,7 @@ impl ServiceRows {
 impl RowChannels {
     fn change(&mut self, service: &ServiceName, change: impl FnOnce(&mut InstructionRows)) {
         let Some(sender) = self.rows.get(service) else { return };
-        // The last of its followers has gone.
+        // The last subscriber has gone.
         if sender.receiver_count() == 0 {
             self.rows.remove(service);
             return;

@@ -1,8 +1,9 @@
-//! One agent's stream: its asks go into the log one after the other, its observations to the relay,
-//! and it is told its instruction whenever that changes.
+//! Serves one agent's stream: proposes its requests to the Raft log one at a time, passes its
+//! observations to the relay, and sends its instruction whenever that changes.
 //!
-//! An instruction is told only to a start that the log has accepted (B, E2), from rows that know of
-//! that; and only for as long as no later start of the same instance is in the log.
+//! An instruction is sent only after the Raft log has accepted this start of the agent, and only
+//! from rows that include that start. The stream ends once a later start of the same instance is
+//! accepted. See the start validation rule (B4) and the agent takeover rule (E2).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,19 +46,20 @@ use super::relay::{Relay, RelayHandle};
 use super::service_rows::{InstructionRows, ServiceRows};
 use crate::error_status::RETRY_AFTER;
 
-/// Asks of one agent that wait for their turn: it has one receipt, one cover and one start to ask
-/// for at a time, and may ask each again.
+/// Maximum number of queued requests per agent. An agent has at most one fence acknowledgement, one
+/// sync set confirmation and one start pending, and may retry each.
 const MAX_QUEUED_REQUESTS: usize = 16;
-/// How long the log may take for one ask; the agent asks again.
+/// Timeout for committing one request to the Raft log. The agent retries after a timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Messages that an agent has not read yet.
+/// Maximum number of outgoing messages that an agent has not yet read.
 const MAX_UNREAD_MESSAGES: usize = 32;
-/// An agent that reads nothing for this long is cut off; it comes back and is told everything.
+/// An agent that reads nothing for this long is disconnected. It receives its full instruction when
+/// it reconnects.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How entries get into the log.
+/// Proposes commands to the Raft log on behalf of an agent.
 pub trait CommandProposer: Send + Sync + 'static {
-    /// Proposes in the name of `by`; answers when it was applied.
+    /// Proposes `command` as the principal `by`, and returns the reply once it is applied.
     fn propose(
         &self,
         by: Principal,
@@ -67,43 +69,39 @@ pub trait CommandProposer: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Reply, Status>>;
 }
 
-/// What a stream works with.
+/// The coordinator components that an agent stream uses.
 #[derive(Clone)]
 pub struct AgentStreamContext {
-    /// This node, for stamps.
+    /// This coordinator's id, which is included in outgoing messages.
     pub node: NodeId,
-    /// Where asks go.
+    /// Proposes the agent's requests to the Raft log.
     pub log: Arc<dyn CommandProposer>,
     /// The replicated state.
     pub state: Arc<RwLock<ReplicatedState>>,
-    /// Where rows come from.
+    /// Source of the rows from which instructions are derived.
     pub service_rows: Arc<ServiceRows>,
-    /// Where observations go.
+    /// Forwards the agent's observations to the leader.
     pub relay: Arc<Relay>,
-    /// The agents that check settings.
+    /// Registry of the agents that can check settings.
     pub checks: Arc<SettingsChecks>,
-    /// The only source of time.
     pub clock: Arc<dyn Clock>,
 }
 
-/// The agent at the other end.
+/// Identity of a connected agent, taken from its TLS certificate.
 #[derive(Clone, Debug)]
 pub struct AgentPeer {
-    /// As its certificate says.
     pub principal: Principal,
-    /// Of the certificate.
     pub service: ServiceName,
-    /// Of the certificate.
     pub instance: InstanceName,
 }
 
-/// What the node says.
+/// Receiver for the messages that the coordinator sends to an agent.
 pub type OutgoingMessages = mpsc::Receiver<Result<v1::CoordinatorMessage, Status>>;
 
-/// Serves a stream whose `hello` was read and checked.
+/// Starts serving a stream whose `hello` has been read and validated.
 ///
 /// # Errors
-/// As [`ServiceRows::follow`].
+/// Same as [`ServiceRows::subscribe`].
 pub fn serve<S>(
     parts: AgentStreamContext,
     agent: AgentPeer,
@@ -138,11 +136,12 @@ where
     Ok(messages)
 }
 
-/// A start that is in the log.
+/// An agent start that the Raft log has accepted.
 struct AcceptedStart {
     session: SessionId,
     nonce: Nonce,
-    /// Rows from before this entry know nothing of it, unless they have it from an earlier one.
+    /// Revision at which the start was accepted. Older rows include the start only if an earlier
+    /// entry already recorded it.
     since: Revision,
     relay_handle: RelayHandle,
 }
@@ -155,27 +154,28 @@ struct AgentStreamTask {
     queued_requests: VecDeque<(u64, AgentLogRequest, Option<IdempotencyKey>)>,
     accepted: Option<AcceptedStart>,
     last_instruction: Option<Instruction>,
-    /// Something happened since the instruction was looked at.
+    /// True if the instruction may have changed since it was last computed.
     needs_refresh: bool,
-    /// The agent answers questions about settings.
+    /// True if the agent supports settings checks.
     checks_settings: bool,
-    /// The agent obeys the order for a site.
+    /// True if the agent supports instructions for one site of an active-active pair.
     supports_sites: bool,
-    /// The feature level that the agent has stated; 0: none.
+    /// Feature level that the agent reported, or 0 if it reported none.
     agent_level: u32,
-    /// Questions that come, once its start is accepted.
+    /// Incoming queries for the agent. `None` until its start is accepted.
     queries: Option<mpsc::Receiver<AgentQuery>>,
-    /// Questions that it has not answered yet, by their numbers.
+    /// Reply channels of the unanswered settings checks, by check number.
     pending_checks: BTreeMap<u64, oneshot::Sender<SettingsCheckResult>>,
     last_check_number: u64,
     /// The callers that wait for the keys of a verification.
     pending_key_queries: Vec<(Revision, oneshot::Sender<DifferingRowKeys>)>,
 }
 
-/// An ask that is done: its number, what it was, what became of it.
+/// A finished request: its number, the request and its outcome.
 type FinishedRequest = (u64, AgentLogRequest, AgentRequestOutcome);
 
-/// Why a stream ends: what the agent is told, if it can be told anything.
+/// The error to send to the agent when its stream ends, or `None` if the agent can no longer
+/// receive one.
 type StreamEnd = Option<Status>;
 
 impl AgentStreamTask {
@@ -184,7 +184,8 @@ impl AgentStreamTask {
         S: Stream<Item = Result<v1::AgentMessage, Status>> + Unpin,
     {
         let end = self.event_loop(&mut incoming).await;
-        // First the leader is told, then the agent.
+        // Drop the relay handle first, so that the disconnect is queued for the leader before the
+        // agent is notified.
         self.accepted = None;
         if let Some(status) = end {
             let _ = self.out.try_send(Err(status));
@@ -228,7 +229,7 @@ impl AgentStreamTask {
                 }
                 message = incoming.next() => match message {
                     Some(Ok(message)) => self.handle_message(message).await,
-                    // It went away, or its connection did.
+                    // The agent closed the stream, or its connection broke.
                     Some(Err(_)) | None => return None,
                 },
                 changed = self.rows.changed() => match changed {
@@ -271,8 +272,8 @@ impl AgentStreamTask {
     }
 
     async fn handle_message(&mut self, message: v1::AgentMessage) -> Result<(), StreamEnd> {
-        // Of a start that is not accepted nothing is believed, so nothing in it can be wrong: what is
-        // unreadable must not end the stream before the answer to its hello has left.
+        // Ignore observations until the start is accepted, without parsing them. Otherwise an
+        // unreadable one could end the stream before the reply to `hello` is sent.
         if let (None, Some(Message::Observation(_))) = (&self.accepted, &message.message) {
             return Ok(());
         }
@@ -442,7 +443,7 @@ impl AgentStreamTask {
         tracing::info!(%service, %instance, %session, "an agent has connected");
     }
 
-    /// Tells the instruction if it is another one than was told last.
+    /// Sends the agent's instruction if it differs from the last one sent.
     async fn send_instruction_if_changed(&mut self) -> Result<(), StreamEnd> {
         let Some(accepted) = self.accepted.as_ref().filter(|_| self.needs_refresh) else {
             return Ok(());
@@ -452,8 +453,9 @@ impl AgentStreamTask {
             let rows = self.rows.borrow_and_update();
             let role = rows.role.as_ref();
             let row = role.and_then(|role| role.instances.get(&self.agent.instance));
-            // A start that is said again on its session changes no row, and none comes after it: rows
-            // that have this very start know of it, however much older they are than its answer.
+            // A start that is repeated on the same session changes no row, so no row update
+            // follows. Rows that already contain this start are therefore usable, even if they are
+            // older than the reply.
             let has_it =
                 |row: &InstanceRow| (row.session, row.nonce) == (accepted.session, accepted.nonce);
             if rows.read_at.1 < accepted.since && !row.is_some_and(has_it) {
@@ -493,7 +495,7 @@ impl AgentStreamTask {
     async fn send(&mut self, message: v1::CoordinatorMessage) -> Result<(), StreamEnd> {
         match self.out.send_timeout(Ok(message), UNREAD_TIMEOUT).await {
             Ok(()) => Ok(()),
-            // The agent is gone, or it reads nothing. Either way it cannot be told why.
+            // The agent has disconnected or is not reading, so no error can be sent to it.
             Err(_) => Err(None),
         }
     }
@@ -503,7 +505,7 @@ fn stopping_status() -> Status {
     status::unavailable(rule::NOT_READY, "this coordinator is stopping", RETRY_AFTER)
 }
 
-/// What a reply that is no rejection means for the agent that asked.
+/// Converts a state machine reply other than a rejection into the outcome for the agent.
 fn outcome_of(
     ask: &AgentLogRequest,
     reply: &Reply,
@@ -544,7 +546,7 @@ fn outcome_of(
             transient: false,
         });
     }
-    // The same start said again changes nothing; what it was answered with is in its row.
+    // A repeated start changes nothing, so rebuild the original reply from the instance's row.
     let role = state.roles().get(&agent.service);
     let row = role.and_then(|role| role.instances.get(&agent.instance));
     match (row, reply.revision()) {

@@ -1,4 +1,5 @@
-//! What one agent is told over its stream, and what of it reaches the leader's store.
+//! Tests the stream between a coordinator and one agent: which messages the agent receives, and
+//! which of its reports reach the Raft leader's store.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::VecDeque;

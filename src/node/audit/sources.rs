@@ -1,8 +1,9 @@
-//! Audit records among nodes: what this one lacks, and what would be lost with a member that leaves.
+//! Exchanges audit records between coordinators: fetches the records that this one lacks, and
+//! checks that removing a member loses none.
 //!
-//! A node that joins gets the replicated window with its snapshot; all older records exist only in the
-//! histories of the nodes that were there. Nodes that are replaced one by one must hand them on, or the
-//! beginning of the chain is gone.
+//! A joining coordinator receives only the newest records, the replicated window, with its
+//! snapshot. Older records exist only in the other coordinators' local stores, so they would be
+//! lost if coordinators were replaced one by one without copying them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,21 +26,23 @@ use crate::history::{RecordInventory, RecordRange, RecordSource, lost_on_removal
 use crate::leadership::Leadership;
 use crate::peers::PeerConnections;
 
-/// A thousand records over a slow line.
+/// Timeout for fetching records. It allows for a thousand records over a slow link.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a member lacks; one that is dead must not hold up its own removal.
+/// Timeout for querying which records a member has. It is short so that a dead member does not
+/// delay its own removal.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two looks at what the others have fetched.
+/// Interval between checks of what the remaining members have fetched.
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Left of a caller's time for the removal itself.
+/// Part of the caller's deadline that is reserved for the removal itself.
 const REMOVAL_TIME_RESERVE: Duration = Duration::from_secs(1);
 
-/// Where this node's history gets what it lacks.
+/// Supplies missing audit records from the replicated state and from other coordinators.
 pub struct AuditRecordSources {
     state: Arc<RwLock<ReplicatedState>>,
     leadership: Leadership,
     peers: Arc<PeerConnections>,
-    /// The node that sent records last. It is asked first, or a silent peer would delay each fetch.
+    /// Id of the coordinator that last sent records. It is queried first, so that an unresponsive
+    /// peer does not delay every fetch.
     last_sender: Arc<AtomicU64>,
 }
 
@@ -56,7 +59,7 @@ impl RecordSource for AuditRecordSources {
         let first = NodeId(last_sender.load(Ordering::Relaxed));
         members.sort_by_key(|(node, _)| *node != first);
         async move {
-            // One after the other: the first that has them is enough.
+            // Query the members in turn, and stop at the first that has records.
             for (node, address) in members {
                 let asked =
                     request_records(&peers, node, &address, missing.first, missing.last).await;
@@ -100,7 +103,7 @@ impl RecordSource for AuditRecordSources {
     }
 }
 
-/// All members but this node and `except`.
+/// Returns the id and address of every member other than this coordinator and `except`.
 fn other_members(leadership: &Leadership, except: Option<NodeId>) -> Vec<(NodeId, String)> {
     let members = leadership.status().members.into_iter();
     let others = members.filter(|(id, _, _)| *id != leadership.node() && Some(*id) != except);
@@ -123,7 +126,7 @@ async fn request_records(
 }
 
 impl NodeContext {
-    /// Where this node's history gets what it lacks.
+    /// Returns the source from which the local audit store fetches missing records.
     pub fn audit_record_sources(&self) -> AuditRecordSources {
         let (state, leadership) = (self.state.clone(), self.leadership.clone());
         AuditRecordSources {
@@ -134,10 +137,10 @@ impl NodeContext {
         }
     }
 
-    /// Answers another node.
+    /// Serves another coordinator's request for audit records.
     ///
     /// # Errors
-    /// INTERNAL when the history cannot be read.
+    /// Returns INTERNAL if the local store cannot be read.
     pub async fn audit_records(
         &self,
         ask: AuditRecordsRequest,
@@ -156,11 +159,11 @@ impl NodeContext {
         })
     }
 
-    /// Waits until other members have the audit records that `leaving` has.
+    /// Waits until other members have copied the audit records of `leaving`. A member that does not
+    /// respond cannot supply its records, so it is not waited for.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION names what would be lost, when `until` comes first. A node that does not answer
-    /// can hand on nothing, and is removed without them.
+    /// Returns FAILED_PRECONDITION, with the records that would be lost, if `until` comes first.
     pub async fn wait_for_audit_handover(
         &self,
         leaving: NodeId,
@@ -182,7 +185,8 @@ impl NodeContext {
         }
     }
 
-    /// The first records that no member but `leaving` has, and that the other members would keep.
+    /// Returns the first range of records that only `leaving` has, and that the other members would
+    /// retain.
     async fn records_only_on(&self, leaving: NodeId) -> Option<RecordRange> {
         let of_leaving = match leaving == self.node {
             true => self.audit_history.inventory(),
@@ -202,7 +206,7 @@ impl NodeContext {
         for answer in join_all(asked).await {
             match answer {
                 Ok(answer) => missing.push(inventory_from_proto(answer).missing),
-                // Of a release that does not hand on records: nothing is known of what it has.
+                // The member runs an older release without this call, so its records are unknown.
                 Err(status) if status.code() == Code::Unimplemented => return None,
                 Err(_) => {}
             }

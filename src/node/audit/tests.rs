@@ -1,4 +1,5 @@
-//! Exports of the chain: their records, a closed history, and readers that do not read.
+//! Tests exports of the audit chain: which records they contain, and what happens when the history
+//! store is closed or a client stops reading.
 #![allow(clippy::unwrap_used)]
 
 use futures::FutureExt as _;

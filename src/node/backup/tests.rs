@@ -1,4 +1,5 @@
-//! Backup files with a short window, and a stand-in for the snapshot.
+//! Tests the writing and reading of coordinator backup files, using a short window of recent audit
+//! records and a placeholder snapshot.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;

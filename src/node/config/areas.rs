@@ -1,4 +1,5 @@
-//! What a node's file says about disasters: what the voters must survive, and the site's hooks.
+//! Coordinator settings for disasters: the outage that the voters must survive, and the hook
+//! programs for approval requests and fencing.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeConfig;
 
-/// An instance gets no role while its fence hook may run, so that time has an end: ten minutes.
+/// Upper limit for the hook timeout, ten minutes. It is needed because an instance gets no role
+/// while its fence hook may still run.
 const MAX_TIMEOUT_MS: u64 = 600_000;
 
 /// The area whose loss must leave a majority of the voters.
@@ -33,16 +35,16 @@ impl From<VoterSurvivalGoal> for SurvivalTarget {
     }
 }
 
-/// Programs with their arguments; empty: none. They stand in the node's own file, so that no certificate
-/// can make a node run a program.
+/// Hook commands, each a program with its arguments, or empty for none. They are set only in the
+/// coordinator's local file, so that no API client can make a coordinator run a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Hooks {
-    /// Announces an open question.
+    /// Command that announces an open approval request.
     pub question: Vec<String>,
-    /// Switches the host of an old primary off.
+    /// Command that powers off the host of an old primary.
     pub fence: Vec<String>,
-    /// After this time a hook is ended, and has failed.
+    /// A hook that runs longer than this is killed and counts as failed.
     pub timeout_ms: u64,
 }
 
@@ -53,7 +55,6 @@ impl Default for Hooks {
 }
 
 impl Hooks {
-    /// `timeout_ms`.
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
@@ -83,7 +84,8 @@ impl NodeConfig {
                 "use a value from 1 to 600000",
             );
         }
-        // The list says nothing about the members of a cluster that has begun.
+        // Check `initial_members` only before the first start, because the membership may have
+        // changed since.
         let places: Vec<Locality> =
             self.initial_members.iter().map(|one| one.locality.clone().into()).collect();
         if let Some(goal) = self.coordinators_survive.filter(|_| !self.raft_dir().exists())

@@ -1,4 +1,4 @@
-//! What a configuration must satisfy beyond its types; every problem with its fix.
+//! Validates the values of a coordinator's configuration, and suggests a fix for each problem.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use super::{ConfigError, NodeConfig, TimingProfile};
 use crate::announced::{self, MemberConfigMismatch};
 use crate::http::server::refuse_plaintext;
 
-/// Voters beyond this only slow every write down.
+/// Maximum number of initial members. More voters would only slow down every write.
 const MAX_INITIAL_MEMBERS: usize = 9;
 
 impl NodeConfig {
-    /// Checks everything that needs no file and no network.
+    /// Validates the configuration without using the network.
     ///
     /// # Errors
-    /// [`ConfigError::Problems`] with all of them.
+    /// Returns [`ConfigError::Problems`] with every problem found.
     pub fn check(&self) -> Result<(), ConfigError> {
         let mut found = Vec::new();
         let mut bad = |field: &str, problem: String, fix: &str| {

@@ -1,15 +1,16 @@
-//! The table `[dns]`: where a node answers DNS, and for which zone.
+//! The `[dns]` table: the address and zone of a coordinator's built-in DNS server.
 
 use std::net::SocketAddr;
 
 use regent_dns::{InvalidDnsName, Zone};
 use serde::{Deserialize, Serialize};
 
-/// Longest time that answers may be kept: for as long, clients go to a primary that is none any more.
+/// Maximum TTL of DNS answers, in seconds. Clients may keep connecting to a former primary for this
+/// long.
 const MAX_TTL_S: u32 = 60;
 const DEFAULT_TTL: &str = "1s";
 
-/// Answers of DNS.
+/// Configuration of the built-in DNS server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DnsConfig {
@@ -17,10 +18,11 @@ pub struct DnsConfig {
     pub listen: String,
     /// Services are `primary.<service>.<zone>` and `replicas.<service>.<zone>`.
     pub zone: String,
-    /// How long answers may be kept, in whole seconds: "1s".
+    /// TTL of the answers, in whole seconds, such as "1s".
     #[serde(default = "default_ttl")]
     pub ttl: String,
-    /// The zone's name servers as the zone above names them; empty: `ns.<zone>`, which is this node.
+    /// The zone's name servers, as the parent zone lists them. If empty, `ns.<zone>` is used, which
+    /// resolves to this coordinator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ns: Vec<String>,
 }
@@ -30,7 +32,7 @@ fn default_ttl() -> String {
 }
 
 impl DnsConfig {
-    /// The zone, at `listens`; `None`: the check of the configuration has something to say.
+    /// Builds the zone for a server at `listens`. Returns `None` if the configuration is invalid.
     pub fn zone(&self, listens: SocketAddr) -> Option<Zone> {
         Zone::new(&self.zone, self.ttl_s()?, &self.ns, listens).ok()
     }

@@ -1,8 +1,8 @@
-//! Which keys a configuration may have, and the nearest one for a misspelt one.
+//! Finds unknown keys in a configuration file, and suggests the nearest valid key for each.
 
 use regent_core::spec::SpecError;
 
-/// Tables by path (list elements as `[]`) and the keys of each.
+/// The valid keys of each table, by table path. `[]` in a path denotes a list element.
 const KEYS: &[(&str, &[&str])] = &[
     (
         "",
@@ -76,7 +76,8 @@ pub fn find_unknown(table: &toml::Table) -> Vec<SpecError> {
     found
 }
 
-/// `kind` is the path in [`KEYS`], `shown` the path for people.
+/// Checks `table` recursively. `kind` is its path in [`KEYS`], and `shown` is its path in error
+/// messages.
 fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<SpecError>) {
     let Some((_, keys)) = KEYS.iter().find(|(path, _)| *path == kind) else {
         return;

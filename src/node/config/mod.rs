@@ -1,7 +1,8 @@
-//! `regent server`'s configuration: one TOML file, checked whole before anything starts.
+//! The TOML configuration file of `regent server`, which is validated completely before anything
+//! starts.
 //!
-//! Every problem is reported at once, with the field and the fix; an unknown key is an error with a
-//! suggestion, because a misspelt limit that silently keeps its default is found at 3 a.m.
+//! All problems are reported together, each with its field and a fix. An unknown key is an error,
+//! because a misspelt limit would otherwise silently keep its default.
 
 mod areas;
 mod check;
@@ -22,77 +23,75 @@ use serde::{Deserialize, Serialize};
 
 /// Folder of the Raft log and snapshots inside the data directory.
 pub const RAFT_DIR: &str = "raft";
-/// Folder of the applied history inside the data directory.
+/// Directory of the local audit record store, inside the data directory.
 pub const HISTORY_DIR: &str = "history";
 
-/// Everything a node is told.
+/// Configuration of one coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// This node's id: in `initial_members`, or as `regent members add` gave it out.
+    /// This coordinator's id, from `initial_members` or as assigned by `regent members add`.
     pub node_id: NodeId,
-    /// The cluster's name; nodes of another one are refused.
+    /// Name of the cluster. Coordinators of another cluster are refused.
     pub cluster: String,
-    /// Where log, snapshots and history live.
+    /// Directory for the Raft log, snapshots and audit records.
     pub data_dir: PathBuf,
     /// An id of the volume of `data_dir` that a copy of the volume does not share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_id: Option<String>,
-    /// What it listens on.
     pub listen: ListenConfig,
-    /// What others dial, where it differs from `listen`. This, `locality` and `label` are for a node
-    /// that joins or is restored; they must not contradict the member's row (see
-    /// [`crate::announced`]).
+    /// Addresses that others connect to, if they differ from `listen`. Like `locality` and `label`,
+    /// they are meant for a coordinator that joins or is restored, and must match its membership
+    /// entry (see [`crate::announced`]).
     #[serde(default)]
     pub advertise: AdvertiseConfig,
-    /// Where it runs.
+    /// Region, zone and host of this coordinator.
     #[serde(default)]
     pub locality: LocalityConfig,
-    /// For people.
+    /// Free-text label shown to operators.
     #[serde(default)]
     pub label: String,
-    /// Certificates.
     pub tls: TlsConfig,
-    /// Which Raft profile.
+    /// Raft timing profile.
     #[serde(default)]
     pub profile: TimingProfile,
-    /// The figures of profile `custom`.
+    /// Timing values for the profile `custom`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timing: Option<TimingTable>,
-    /// `true`: the node was added to a running cluster and waits until that one speaks to it.
+    /// True if this coordinator was added to a running cluster, and waits for that cluster to
+    /// contact it.
     #[serde(default)]
     pub join: bool,
-    /// The nodes that begin the cluster; the same list on each of them.
+    /// The coordinators that bootstrap the cluster. The list must be the same on each of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub initial_members: Vec<InitialMember>,
-    /// What the voters must survive; each change of them is checked.
+    /// The kind of outage that a majority of the voters must survive. Every membership change is
+    /// checked against it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coordinators_survive: Option<VoterSurvivalGoal>,
-    /// The regions in which the leader should be, the best first.
+    /// Preferred regions for the Raft leader, most preferred first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leader_regions: Vec<String>,
-    /// The site's programs.
+    /// External programs that the coordinator runs for approval requests and fencing.
     #[serde(default, skip_serializing_if = "Hooks::is_default")]
     pub hooks: Hooks,
     /// The receivers of notifications.
     #[serde(default, skip_serializing_if = "NotifyConfig::is_default")]
     pub notify: NotifyConfig,
-    /// The retention of the audit chain.
+    /// Retention of the audit log.
     #[serde(default, skip_serializing_if = "AuditConfig::keeps_all")]
     pub audit: AuditConfig,
-    /// Bounds.
     #[serde(default)]
     pub limits: LimitsConfig,
-    /// Logging.
     #[serde(default)]
     pub log: LogConfig,
-    /// Where traces go; none by default.
+    /// Trace export, which is disabled by default.
     #[serde(default)]
     pub otlp: Otlp,
-    /// Answers of DNS; none by default.
+    /// The built-in DNS server, which is disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsConfig>,
-    /// Answers for clients of Redis Sentinel; none by default.
+    /// The port for Redis Sentinel clients, which is disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sentinel: Option<SentinelConfig>,
 }
@@ -101,27 +100,27 @@ pub struct NodeConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SentinelConfig {
-    /// `ip:port`.
+    /// Listen address, as `ip:port`.
     pub listen: std::net::SocketAddr,
 }
 
-/// What a node listens on, as `host:port`; port 0 lets the system choose.
+/// Listen addresses of a coordinator, as `host:port`. Port 0 lets the system choose.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListenConfig {
-    /// gRPC, for clients and nodes alike.
+    /// Address of the gRPC port, which clients and other coordinators share.
     pub grpc: String,
-    /// Metrics and health.
+    /// Address of the HTTP port for metrics and health checks.
     pub http: String,
-    /// `true`: the HTTP port speaks no TLS; allowed on loopback only.
+    /// If true, the HTTP port uses no TLS. This is allowed only on a loopback address.
     #[serde(default)]
     pub http_plaintext: bool,
-    /// Metrics and health in plain HTTP, for every peer.
+    /// Address of an extra port that serves metrics and health checks to anyone over plain HTTP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub monitor: Option<String>,
 }
 
-/// What others dial; empty: as `listen`.
+/// Addresses that others connect to. An empty value means the same address as in `listen`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AdvertiseConfig {
@@ -131,15 +130,15 @@ pub struct AdvertiseConfig {
     pub http: String,
 }
 
-/// Where something runs; empty parts mean "not said".
+/// Location of a coordinator. An empty field means that it is not specified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LocalityConfig {
-    /// What a disaster takes whole.
+    /// Region: the area that one disaster can take down.
     pub region: String,
-    /// What one power feed or switch takes.
+    /// Zone: the hosts that share a power feed or a network switch.
     pub zone: String,
-    /// One machine.
+    /// Name of the machine.
     pub host: String,
 }
 
@@ -153,50 +152,52 @@ impl From<LocalityConfig> for Locality {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
-    /// Certificate chain (PEM) of this node: URI SAN `spiffe://<trust_domain>/node/<node_id>`.
+    /// This coordinator's certificate chain (PEM), with the URI SAN
+    /// `spiffe://<trust_domain>/node/<node_id>`.
     pub cert: PathBuf,
-    /// Its key (PEM).
+    /// Private key of the certificate (PEM).
     pub key: PathBuf,
-    /// Accepted authorities (PEM), one or several.
+    /// One or more trusted CA certificates (PEM).
     pub ca: PathBuf,
     /// The trust domain of every certificate of this cluster.
     pub trust_domain: String,
-    /// What is no longer accepted: one serial number (hex), `serial:<hex>`, `sha256:<hex>` or
-    /// `spiffe://...` per line; optional.
+    /// Optional revocation list, with one serial number (hex), `serial:<hex>`, `sha256:<hex>` or
+    /// `spiffe://...` per line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<PathBuf>,
 }
 
-/// Which Raft profile.
+/// Raft timing profile, chosen by the distance between the coordinators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TimingProfile {
-    /// Zones of one region.
+    /// For coordinators in different zones of one region.
     #[default]
     Lan,
-    /// One building.
+    /// For coordinators in one building.
     Fast,
-    /// Regions.
+    /// For coordinators in different regions.
     Wan,
-    /// The table `[timing]`.
+    /// Uses the values of the `[timing]` table.
     Custom,
 }
 
-/// The figures of profile `custom`, in milliseconds; what is missing is as in `lan`.
+/// Timing values for the profile `custom`, in milliseconds. Missing values default to those of
+/// `lan`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TimingTable {
-    /// Heartbeat of the leader.
+    /// Interval between the Raft leader's heartbeats.
     pub heartbeat_ms: u64,
     /// Shortest random election timeout.
     pub election_min_ms: u64,
     /// Longest random election timeout.
     pub election_max_ms: u64,
-    /// Renewals are committed once per tick.
+    /// Interval at which batches of lease renewals are committed.
     pub commit_tick_ms: u64,
-    /// One round trip and flush among a majority.
+    /// Time for one round trip and disk flush on a majority of the coordinators.
     pub round_ms: u64,
-    /// Dialing another node, TLS included.
+    /// Time to connect to another coordinator, including the TLS handshake.
     pub dial_ms: u64,
 }
 
@@ -227,30 +228,29 @@ impl From<TimingTable> for Timing {
     }
 }
 
-/// A node that begins the cluster.
+/// One of the coordinators that bootstrap the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitialMember {
-    /// Its id.
     pub id: NodeId,
-    /// `host:port` of its gRPC port.
+    /// `host:port` of the member's gRPC port.
     pub address: String,
-    /// `host:port` of its HTTP port.
+    /// `host:port` of the member's HTTP port.
     #[serde(default)]
     pub http_address: String,
-    /// Where it runs.
+    /// Region, zone and host of the member.
     #[serde(default)]
     pub locality: LocalityConfig,
-    /// For people.
+    /// Free-text label shown to operators.
     #[serde(default)]
     pub label: String,
 }
 
-/// The retention of the audit chain on one node.
+/// Retention of the audit log on one coordinator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditConfig {
-    /// The node keeps this many of the newest records, and deletes older ones. `None`: it keeps all.
+    /// Number of newest records to keep; older ones are deleted. `None` keeps all records.
     pub keep_records: Option<u64>,
 }
 
@@ -260,20 +260,22 @@ impl AuditConfig {
     }
 }
 
-/// Bounds of one node.
+/// Resource limits of one coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// Open connections; more are closed. Clients and routers leave the last ones to agents, operators
-    /// and nodes. A connection costs about 60 KiB and an open file.
+    /// Maximum number of open connections. The last ones are reserved for agents, operators and
+    /// coordinators. A connection costs about 60 KiB and a file descriptor.
     pub max_connections: u32,
-    /// Of them for one certificate, and for one address; 0: half. For clients, routers and observers.
+    /// Maximum number of connections per certificate and per address, for clients, routers and
+    /// observers. 0 means half of the total.
     pub max_connections_per_client: u32,
-    /// Calls and streams at a time on one connection (HTTP/2 SETTINGS).
+    /// Maximum number of concurrent calls and streams on one connection (HTTP/2 SETTINGS).
     pub max_streams_per_connection: u32,
-    /// Largest request, in bytes; one log entry is at most 1 MiB.
+    /// Maximum size of a request. One Raft log entry is at most 1 MiB.
     pub max_request_bytes: u32,
-    /// Requests under way on this node; more are answered RESOURCE_EXHAUSTED.
+    /// Maximum number of concurrent requests on this coordinator. Further requests get
+    /// RESOURCE_EXHAUSTED.
     pub max_inflight: u32,
 }
 
@@ -289,11 +291,10 @@ impl Default for LimitsConfig {
     }
 }
 
-/// Logging.
+/// The `[log]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
-    /// For people, or one JSON object per line.
     pub format: LogFormat,
     /// The least important level that is written.
     pub level: LogLevel,
@@ -305,11 +306,11 @@ impl Default for LogConfig {
     }
 }
 
-/// How log lines look.
+/// Format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
@@ -320,11 +321,11 @@ pub enum LogFormat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
-    /// An operator must be woken.
+    /// Problems that need an operator immediately.
     Error,
-    /// An operator should look tomorrow.
+    /// Problems that an operator should examine by the next day.
     Warn,
-    /// What an operator wants to know.
+    /// Normal events of interest to an operator.
     #[default]
     Info,
     /// Every request.
@@ -333,11 +334,11 @@ pub enum LogLevel {
     Trace,
 }
 
-/// Traces.
+/// Export of traces over the OpenTelemetry protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Otlp {
-    /// `http://host:port` of an OTLP/gRPC collector; empty: no traces.
+    /// `http://host:port` of an OTLP/gRPC collector. If empty, no traces are exported.
     pub endpoint: String,
 }
 
@@ -347,16 +348,14 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {path}", path = .path.display())]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
-    /// It is not TOML, or a value has the wrong type.
+    /// The file is not valid TOML, or a value has the wrong type.
     #[error("{0}")]
     Syntax(String),
-    /// It says something that cannot be; all problems at once.
+    /// Validation failed. Contains every problem that was found.
     #[error("{}", format_problems(.0))]
     Problems(Vec<SpecError>),
 }
@@ -376,7 +375,7 @@ impl NodeConfig {
         Self::parse(&text)
     }
 
-    /// Reads and checks a text.
+    /// Parses and validates a configuration.
     ///
     /// # Errors
     /// [`ConfigError`], with every problem found.
@@ -387,13 +386,13 @@ impl NodeConfig {
         if !unknown.is_empty() {
             return Err(ConfigError::Problems(unknown));
         }
-        // From the text, not the table: the error then shows the line.
+        // Deserialize from the text instead of the table, so that an error shows the line.
         let config: Self = toml::from_str(text).map_err(|e| ConfigError::Syntax(e.to_string()))?;
         config.check()?;
         Ok(config)
     }
 
-    /// The text of this configuration.
+    /// Serializes this configuration as TOML.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("plain tables and values are always TOML")
     }
@@ -408,12 +407,12 @@ impl NodeConfig {
         }
     }
 
-    /// Where the Raft log lives.
+    /// Returns the directory of the Raft log.
     pub fn raft_dir(&self) -> PathBuf {
         self.data_dir.join(RAFT_DIR)
     }
 
-    /// Where the history lives.
+    /// Returns the directory of the local audit record store.
     pub fn history_dir(&self) -> PathBuf {
         self.data_dir.join(HISTORY_DIR)
     }

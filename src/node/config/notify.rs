@@ -1,4 +1,5 @@
-//! The receivers of notifications in a node's file (docs/notifications.md).
+//! The `[notify]` table of a coordinator's configuration, which lists the receivers of
+//! notifications (see docs/notifications.md).
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use regent_core::id::ServiceName;
 use regent_rpc::post::parse_url;
 use serde::{Deserialize, Serialize};
 
-/// Each receiver can hold a thread and a connection.
+/// Maximum number of receivers, because each can occupy a thread and a connection.
 const MAX_RECEIVERS: usize = 16;
 
 /// The table `[notify]`.
@@ -20,7 +21,7 @@ pub struct NotifyConfig {
     /// The address of a console. Each message links to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub console_url: Option<String>,
-    /// The same list on each node.
+    /// The receivers. The list must be the same on every coordinator.
     pub receivers: Vec<NotificationReceiver>,
 }
 
@@ -34,49 +35,55 @@ impl Default for NotifyConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NotificationReceiver {
-    /// The outbox knows the receiver by this name.
+    /// Unique name that identifies the receiver in the notification outbox.
     pub name: String,
-    /// The format of its messages.
+    /// Message format that the receiver expects.
     pub kind: ReceiverKind,
-    /// Its address. Slack's is a secret, and PagerDuty has a default.
+    /// The receiver's URL. PagerDuty has a default, and Slack's URL is a secret that belongs in
+    /// `secret_file`.
     pub url: Option<String>,
-    /// The signing key, the routing key, Slack's URL, or the credentials. Each attempt reads it again.
+    /// File with the signing key, routing key, Slack URL or credentials. It is read again for each
+    /// delivery attempt.
     pub secret_file: Option<PathBuf>,
-    /// The authorities of its certificate, in place of the system's.
+    /// CA certificates that verify the receiver, instead of the system's trust store.
     pub ca_file: Option<PathBuf>,
-    /// See [`Receiver::wants`].
+    /// Lowest severity that the receiver gets. See [`NotificationReceiver::accepts_severity`] for
+    /// the default.
     pub min_severity: Option<AlertSeverity>,
 }
 
-/// The formats.
+/// Message formats of notification receivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReceiverKind {
     /// A CloudEvent with a signature.
     Webhook,
-    /// Events API v2.
+    /// PagerDuty Events API v2.
     PagerDuty,
-    /// An incoming webhook.
+    /// A Slack incoming webhook.
     Slack,
-    /// API v2.
+    /// Alertmanager API v2.
     Alertmanager,
 }
 
 impl NotificationReceiver {
-    /// Whether the receiver gets alerts of this severity. By default a drill pages nobody.
+    /// True if the receiver gets alerts of this severity. PagerDuty's default minimum is a warning,
+    /// so that a drill pages nobody.
     pub fn accepts_severity(&self, severity: AlertSeverity) -> bool {
         let default = (self.kind == ReceiverKind::PagerDuty).then_some(AlertSeverity::Warning);
         Some(severity) >= self.min_severity.or(default)
     }
 
-    /// Whether it gets this alert at this severity. By default a lesser problem pages no one either.
+    /// True if the receiver gets this kind of alert at this severity. By default, PagerDuty gets a
+    /// `Degraded` alert only if it is critical.
     pub fn accepts_alert(&self, kind: AlertKind, severity: AlertSeverity) -> bool {
         let is_lesser = kind == AlertKind::Degraded && severity < AlertSeverity::Critical;
         self.accepts_severity(severity)
             && !(is_lesser && self.kind == ReceiverKind::PagerDuty && self.min_severity.is_none())
     }
 
-    /// Whether it gets this notification. It hears of the end of each severity that it has got.
+    /// True if the receiver gets this notification. The severity before an escalation counts too,
+    /// so that the receiver also learns when that alert ends.
     pub fn accepts_notification(&self, it: &Notification) -> bool {
         [it.severity]
             .into_iter()

@@ -1,4 +1,4 @@
-//! Figures of drills and windows.
+//! Metrics for failover drills, change freezes and maintenance windows.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use super::gauge;
 use crate::http::Metrics;
 use crate::http::metrics::{KindLabel, ServiceLabel};
 
-/// Only services with a drill that passed get a series of their own.
+/// Updates the drill and window metrics. Only services that have passed a drill get a drill age
+/// series.
 pub(super) fn fill(metrics: &Metrics, state: &ReplicatedState, now: WallMs) {
     metrics.drill_age.clear();
     let mut due = 0;
@@ -26,7 +27,7 @@ pub(super) fn fill(metrics: &Metrics, state: &ReplicatedState, now: WallMs) {
     }
     let started = state.drills().values().filter(|row| !row.taken.is_empty());
     let newest: BTreeMap<_, _> = started.map(|row| (&row.plan.service, row)).collect();
-    // A later role change shows that people have taken over.
+    // A later role change shows that an operator has intervened.
     let is_untouched =
         |name, since| state.roles().get(name).is_some_and(|role| role.epoch.revision < since);
     let stranded = newest

@@ -1,4 +1,4 @@
-//! The backlog of each receiver of notifications.
+//! Metrics for the backlog of each notification receiver.
 
 use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
@@ -7,7 +7,8 @@ use super::gauge;
 use crate::http::Metrics;
 use crate::http::metrics::ReceiverLabel;
 
-/// `state` is `None` on a node that does not lead.
+/// Updates the backlog metrics. `state` is `None` on a coordinator that does not lead, which
+/// exports no series.
 pub(super) fn fill(metrics: &Metrics, state: Option<&ReplicatedState>, now: WallMs) {
     metrics.notifications_pending.clear();
     metrics.notifications_oldest.clear();

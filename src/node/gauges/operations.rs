@@ -1,4 +1,4 @@
-//! Open approval requests and recent failovers of each service.
+//! Metrics for the open approval requests and recent failovers of each service.
 
 use regent_core::id::ServiceName;
 use regent_core::role::RoleChangePhase;
@@ -9,11 +9,12 @@ use super::gauge;
 use crate::http::Metrics;
 use crate::http::metrics::ServiceLabel;
 
-/// A failover is recent for an hour. The state keeps only a service's last operations, so it has no
-/// total for a counter, and a counter of the process would begin again with each leader.
+/// A failover counts as recent for one hour. There is no total counter, because the state keeps
+/// only a service's last operations, and a counter in memory would restart with each leader.
 const RECENT_FAILOVER_WINDOW_MS: u64 = 3_600_000;
 
-/// `state` is `None` on a node that does not lead.
+/// Updates the approval and failover metrics. `state` is `None` on a coordinator that does not
+/// lead, which exports no series.
 pub(super) fn fill(metrics: &Metrics, state: Option<&ReplicatedState>, now: WallMs) {
     metrics.service_approvals.clear();
     metrics.service_failovers.clear();
@@ -30,7 +31,7 @@ pub(super) fn fill(metrics: &Metrics, state: Option<&ReplicatedState>, now: Wall
     }
 }
 
-/// The unplanned role changes that have given the role to another instance, except those of drills.
+/// Counts the recent unplanned role changes that promoted another instance, excluding drills.
 fn recent_failovers(state: &ReplicatedState, service: &ServiceName, now: WallMs) -> usize {
     let since = WallMs(now.0.saturating_sub(RECENT_FAILOVER_WINDOW_MS));
     state

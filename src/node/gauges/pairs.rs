@@ -1,4 +1,4 @@
-//! Figures of pairs.
+//! Metrics that count the sites (the two halves) of active-active pairs by state.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::gauge;
 use crate::http::Metrics;
 use crate::http::metrics::KindLabel;
 
-/// Each kind has a series, also while no site is of it.
+/// Label values of the site metric. Each has a series even while its count is zero.
 const SITE_LABELS: [&str; 9] = [
     "alone",
     "asked",

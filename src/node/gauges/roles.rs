@@ -1,5 +1,5 @@
-//! Figures of roles and agents: how many services and instances are how. Which ones they are,
-//! `regent status` and `regent explain` say: names that people choose are no labels here.
+//! Metrics that count services and agents by state. Service and instance names are not used as
+//! labels here; `regent status` and `regent explain` show those.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +18,9 @@ use crate::http::metrics::{Gauge, KindLabel};
 const ROLE_LABELS: [&str; 7] =
     ["with_primary", "without_primary", "held", "fenced", "paused", "unprotected", "asking"];
 const AGENT_LABELS: [&str; 5] = ["heard", "silent", "armed", "weak", "quarantined"];
-/// A service that has no primary yet.
+/// Verdict label for a service that has no primary.
 const NO_PRIMARY_LABEL: &str = "NoPrimary";
-/// How many of each kind.
+/// Counts by label value.
 #[derive(Default)]
 struct LabelCounts(BTreeMap<&'static str, u64>);
 
@@ -29,7 +29,8 @@ impl LabelCounts {
         *self.0.entry(kind).or_default() += u64::from(counts);
     }
 
-    /// All kinds, so that what fell to zero is shown as zero.
+    /// Sets the gauge of every label in `kinds`, so that a count that dropped to zero is exported
+    /// as zero.
     fn export(&self, family: &Family<KindLabel, Gauge>, kinds: &[&'static str]) {
         for kind in kinds {
             let count = self.0.get(kind).copied().unwrap_or(0);
@@ -38,7 +39,8 @@ impl LabelCounts {
     }
 }
 
-/// Facts are the leader's alone: elsewhere what rests on them is zero.
+/// Updates the role and agent metrics. Only the leader has the agents' reports, so values based on
+/// them are zero elsewhere.
 pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &ReplicatedState) {
     let (mut roles, mut agents) = (LabelCounts::default(), LabelCounts::default());
     let mut conditions = LabelCounts::default();
@@ -94,7 +96,8 @@ fn count_role(roles: &mut LabelCounts, role: &ServiceRole, live: bool) {
     let protected = role.set.as_ref().is_some_and(|set| !SyncSet::is_degraded(set));
     roles.add("with_primary", has_primary);
     roles.add("without_primary", role.holder.is_none());
-    // protocol.md K: its commits may go on by what its standbys acknowledge.
+    // Without a live lease, the primary may be in failsafe mode, where it commits while its
+    // standbys acknowledge.
     roles.add("held", has_primary && !live && protected);
     roles.add("fenced", role.fence.is_some());
     roles.add("paused", role.paused.is_some());

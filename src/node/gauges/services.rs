@@ -1,4 +1,5 @@
-//! The health summary of each service as metrics, on the leader. An unknown value has no series.
+//! Exports each service's health summary as metrics on the Raft leader. An unknown value has no
+//! series.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +27,9 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, leads: bool) {
     export_summaries(metrics, &all, &rpos_ms, context.clock.wall());
 }
 
-/// The lag of the region that is furthest behind. A lower bound within the RPO is unknown: a new leader
-/// counts it from zero, however far behind the region is.
+/// Returns the lag of the region that is furthest behind. Returns `None` if only a lower bound
+/// within the RPO is known, because a new leader counts that bound from zero however large the real
+/// lag is.
 fn region_lag_ms(summary: &ServiceSummary, rpo_ms: u64) -> Option<u64> {
     let worst_ms = summary.regions.values().flatten().map(|lag| lag.ms).max()?;
     let are_exact = summary.regions.values().all(|lag| lag.is_some_and(|it| !it.is_lower_bound));

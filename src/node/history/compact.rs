@@ -1,11 +1,12 @@
-//! Gives disk space back after a retention was set or lowered. sled reuses the space of deleted records,
-//! but its file hardly shrinks. So the node copies the kept records into a new store when it starts.
+//! Reclaims disk space after the audit retention was set or lowered. sled's file hardly shrinks
+//! when records are deleted, so the coordinator copies the retained records into a new store at
+//! startup.
 //!
 //! ```text
-//! write and sync history.compacted → history becomes history.expired → delete that
-//!   → history.compacted becomes history
+//! write and sync history.compacted → rename history to history.expired → delete history.expired
+//!   → rename history.compacted to history
 //! ```
-//! After a crash, `history` is whole if it exists. Otherwise `history.compacted` is.
+//! After a crash, `history` is complete if it exists. Otherwise `history.compacted` is complete.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,13 +14,14 @@ use std::path::Path;
 
 use super::store::{AuditStore, LOCK_WAIT, StoreError, wait_for_lock};
 
-/// A store is copied if it is this many times as large as its kept records. A large, fresh store is
-/// less than twice as large.
+/// A store is compacted if it is this many times as large as its retained records. A large, fresh
+/// store is less than twice as large.
 const SPARSE_FACTOR: u64 = 3;
-/// sled's own segments, which a copy has too.
+/// Fixed overhead of sled's own segments, which compaction cannot reclaim.
 const STORE_OVERHEAD_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Returns a store with the records from `wanted` on, and whether the older ones are gone.
+/// Compacts the store if that saves enough space, keeping the records from `retain_from` on.
+/// Returns the store to use, and true if it was compacted.
 pub(super) fn compact(
     store: AuditStore,
     dir: &Path,
@@ -30,7 +32,7 @@ pub(super) fn compact(
         return Ok((store, false));
     }
     let (new, old) = (dir.with_extension("compacted"), dir.with_extension("expired"));
-    // A power cut may have undone the deletion of the last one.
+    // A power failure may have undone the deletion of the previous expired store.
     let _ = fs::remove_dir_all(&old);
     if let Err(error) =
         store.copy_to(&new, retain_from).and_then(|()| wait_for_lock(&new, LOCK_WAIT))
@@ -65,7 +67,8 @@ pub(super) fn finish(dir: &Path) -> io::Result<()> {
     if dir.exists() {
         return fs::remove_dir_all(&new);
     }
-    // The old store goes first, so `history.compacted` marks the work as open until all of it is done.
+    // Delete the old store first, so that `history.compacted` marks the compaction as unfinished
+    // until the last step.
     let sync_names = || dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all());
     sync_names()?;
     if old.exists() {

@@ -1,4 +1,5 @@
-//! Records as the store keeps them, against the golden files (docs/internals/formats.md).
+//! Checks the stored format of audit history records against the golden files
+//! (docs/internals/formats.md).
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

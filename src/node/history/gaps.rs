@@ -1,46 +1,47 @@
-//! Which records are there, as ranges: a history of millions has a handful of them.
+//! Tracks stored and missing audit records as ranges of record numbers. Millions of records need
+//! only a few ranges.
 
 use std::collections::BTreeMap;
 
-/// Records that are not there, both ends included.
+/// An inclusive range of audit record numbers, usually of missing records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordRange {
-    /// First number missing.
     pub first: u64,
-    /// Last number missing.
     pub last: u64,
 }
 
 impl RecordRange {
-    /// How many.
+    /// Returns the number of records in the range.
     pub fn count(&self) -> u64 {
         self.last - self.first + 1
     }
 
-    /// What both lack.
+    /// Returns the overlap of two ranges, if any.
     fn intersect(self, other: Self) -> Option<Self> {
         let both = Self { first: self.first.max(other.first), last: self.last.min(other.last) };
         (both.first <= both.last).then_some(both)
     }
 
-    /// The last `most` of them: newest first is what people ask for, and what is still to be had.
+    /// Returns the last `most` records of the range. The newest records are the most requested, and
+    /// the most likely to be still available.
     #[must_use]
     pub fn newest(self, most: u64) -> Self {
         Self { first: self.first.max(self.last.saturating_sub(most.saturating_sub(1))), ..self }
     }
 }
 
-/// The records that a node has, by its own account.
+/// A coordinator's own report of which audit records it has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordInventory {
-    /// Records before this number were deleted by a retention.
+    /// Records before this number were deleted under a retention limit.
     pub kept_from: u64,
-    /// The records that the node lacks and would keep, oldest first.
+    /// Records that the coordinator lacks and would retain, oldest first.
     pub missing: Vec<RecordRange>,
 }
 
 impl RecordInventory {
-    /// The records that the node cannot hand on: deleted ones and missing ones. They may overlap.
+    /// Returns the deleted and the missing records, which the coordinator cannot supply. The ranges
+    /// may overlap.
     pub fn lacking(&self) -> Vec<RecordRange> {
         self.deleted().into_iter().chain(self.missing.iter().copied()).collect()
     }
@@ -55,8 +56,8 @@ impl RecordInventory {
     }
 }
 
-/// The number before which all of `missing` was deleted and not lost: the retention of a peer has passed
-/// these records, and no peer has one of them.
+/// Returns the number below which all of `missing` counts as deleted instead of lost, because a
+/// peer's retention has passed those records and no peer has any of them.
 pub(super) fn deleted_before(missing: &[RecordRange], peers: &[RecordInventory]) -> Option<u64> {
     let deleted = peers.iter().max_by_key(|peer| peer.kept_from)?.deleted()?;
     let parts = missing.iter().map_while(|gap| gap.intersect(deleted));
@@ -64,8 +65,9 @@ pub(super) fn deleted_before(missing: &[RecordRange], peers: &[RecordInventory])
     gone.last().map(|part| part.last + 1)
 }
 
-/// What is missing from all of `staying` and not from `leaving`: it is lost when that node is gone. Each
-/// list is in order. Without any `staying` nothing is lost.
+/// Returns the records that would be lost with a leaving member: those in every gap list of
+/// `staying`, but not in the gaps of `leaving`. Each list is sorted. The result is empty if
+/// `staying` is empty.
 pub fn lost_on_removal(leaving: &[RecordRange], staying: &[Vec<RecordRange>]) -> Vec<RecordRange> {
     let Some((first, others)) = staying.split_first() else { return Vec::new() };
     let nowhere = others.iter().fold(first.clone(), |both, gaps| {
@@ -85,7 +87,7 @@ pub fn lost_on_removal(leaving: &[RecordRange], staying: &[Vec<RecordRange>]) ->
     held.by_first.into_iter().map(|(first, last)| RecordRange { first, last }).collect()
 }
 
-/// Stored numbers, as disjoint ranges that do not touch.
+/// The numbers of the stored records, as disjoint, non-adjacent ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct StoredRanges {
     by_first: BTreeMap<u64, u64>,
@@ -108,7 +110,7 @@ impl StoredRanges {
         self.by_first.insert(first, last);
     }
 
-    /// Forgets `from` to `to`, both included.
+    /// Removes the inclusive range from `from` to `to`.
     pub(super) fn remove(&mut self, from: u64, to: u64) {
         let touched: Vec<(u64, u64)> = self
             .by_first
@@ -128,7 +130,8 @@ impl StoredRanges {
         }
     }
 
-    /// The newest stored numbers from `first` to `last` that follow each other, at most `most`.
+    /// Returns the newest consecutive run of stored numbers between `first` and `last`, limited to
+    /// `most` records.
     pub(super) fn newest_within(&self, first: u64, last: u64, most: u64) -> Option<RecordRange> {
         let (&begin, &end) = self.by_first.range(..=last).next_back()?;
         let stored =
@@ -150,7 +153,7 @@ impl StoredRanges {
         self.by_first.values().next_back().copied()
     }
 
-    /// What is missing from `wanted` to `head`, oldest first.
+    /// Returns the gaps between `retain_from` and `head`, oldest first.
     pub(super) fn missing(&self, retain_from: u64, head: u64) -> Vec<RecordRange> {
         let mut missing = Vec::new();
         let mut next = retain_from.max(1);

@@ -1,5 +1,5 @@
-//! The history as the node uses it: a bounded queue to the [writer](super::writer), reads from any
-//! thread, and the filling of gaps.
+//! The interface to the local audit store: a bounded queue to the [writer](super::writer) thread,
+//! reads from any thread, and the task that fills gaps.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,52 +18,53 @@ use super::writer::{HistoryState, WriterRequest};
 use crate::aligned_sleep;
 use crate::http::metrics::Metrics;
 
-/// Batches waiting for the thread: entries make few records each, so this is seconds of the
-/// busiest cluster; beyond it is a gap that is filled later.
+/// Maximum number of batches queued for the writer thread, enough for seconds of the busiest
+/// cluster. An overflow leaves a gap that is filled later.
 const MAX_QUEUED: usize = 4_096;
-/// Records fetched at once: well below a message's limit.
+/// Maximum number of records per fetch, well below the message size limit.
 const MAX_FETCH: u64 = 1_000;
-/// Most records of one [`History::list`].
+/// Maximum number of records that one [`History::list`] call returns.
 const MAX_LIST: usize = 10_000;
-/// How often gaps are looked at while there are any.
+/// Interval between attempts to fill gaps.
 const FILL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Where the history lives and how long.
+/// Location and retention of the local audit store.
 #[derive(Clone, Debug)]
 pub struct HistoryConfig {
-    /// A directory of its own.
+    /// Directory that only this store uses.
     pub dir: PathBuf,
-    /// Newest records to keep; `None`: all.
+    /// Number of newest records to keep. `None` keeps all.
     pub keep_records: Option<u64>,
 }
 
-/// How the history is.
+/// Status of the local audit store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryStatus {
-    /// Oldest record stored.
+    /// Number of the oldest stored record.
     pub oldest: Option<u64>,
-    /// Newest record stored.
+    /// Number of the newest stored record.
     pub newest: Option<u64>,
-    /// Newest record that exists, as far as this node was told.
+    /// Number of the newest record that this coordinator knows to exist.
     pub head: u64,
-    /// What is missing in between, oldest first.
+    /// Ranges of missing records, oldest first.
     pub missing: Vec<RecordRange>,
     /// Bytes on disk.
     pub bytes: u64,
-    /// Why there is no store at present; empty: there is one.
+    /// Reason why the store is unavailable. Empty if it is available.
     pub problem: String,
 }
 
-/// A piece of the history.
+/// One page of audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPage {
     /// Consecutive, verified records.
     pub records: Vec<Arc<AuditRecord>>,
-    /// What was missing right behind them during the read, if that is why they end.
+    /// The gap that directly follows `records`, if a gap ended the page.
     pub missing: Option<RecordRange>,
 }
 
-/// The history of a node; cheap to clone. The thread ends, flushed, when the last clone is gone.
+/// Cheaply cloneable handle to the local audit store. The writer thread flushes and exits when the
+/// last clone is dropped.
 #[derive(Clone)]
 pub struct History {
     queue: SyncSender<WriterRequest>,
@@ -71,8 +72,8 @@ pub struct History {
 }
 
 impl History {
-    /// Opens the history. Never fails: a store that cannot be opened is set aside, and if that
-    /// does not help the node runs without one and says so in [`History::status`].
+    /// Opens the store, and never fails. An unusable store is moved aside; if that does not help,
+    /// the coordinator runs without one and reports it in [`History::status`].
     pub fn open(config: HistoryConfig, metrics: Arc<Metrics>) -> Self {
         let size = AuditLogUsage { bytes: 0, free_bytes: None, keep_records: config.keep_records };
         let inner = Arc::new(HistoryState {
@@ -96,28 +97,30 @@ impl History {
         Self { queue, inner }
     }
 
-    /// Takes new records, in order; never waits. What does not fit becomes a gap.
+    /// Queues new records, in order, without blocking. Records that do not fit in the queue become
+    /// a gap.
     pub fn record(&self, records: &[Arc<AuditRecord>]) {
         let Some(last) = records.last() else { return };
         self.inner.head.fetch_max(last.number, Ordering::Relaxed);
-        // Full, or the thread is gone: the head tells that something is missing.
+        // If the queue is full or the thread has exited, the raised head reveals the gap.
         let _ = self.queue.try_send(WriterRequest::Records(records.to_vec()));
     }
 
-    /// Says how far the chain reaches: at start and after a snapshot, from the state's head.
+    /// Raises the number of the newest known record. Called at startup and after a snapshot is
+    /// installed.
     pub fn set_head(&self, number: u64) {
         self.inner.head.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// Consecutive records from `from` (0: the oldest stored) on, at most `limit`. Reads the disk:
-    /// call it where blocking is allowed. The newest are in the state's window before they are
+    /// Returns up to `limit` consecutive records, starting at `from`, or at the oldest if `from`
+    /// is 0. This blocks on the disk. New records appear in the replicated state before they appear
     /// here.
     pub fn list(&self, from: u64, limit: usize) -> HistoryPage {
         self.inner.list(from, limit.min(MAX_LIST))
     }
 
-    /// The newest records from `first` to `last` that are stored and follow each other, at most so many
-    /// as are fetched at once. Reads the disk.
+    /// Returns the newest consecutive stored records between `first` and `last`, up to the size of
+    /// one fetch. This blocks on the disk.
     pub fn newest_within(&self, first: u64, last: u64) -> Vec<Arc<AuditRecord>> {
         let found = self.inner.ranges.lock().newest_within(first, last, MAX_FETCH);
         found.map_or_else(Vec::new, |found| {
@@ -125,7 +128,7 @@ impl History {
         })
     }
 
-    /// Oldest record stored.
+    /// Returns the number of the oldest stored record.
     pub fn oldest(&self) -> Option<u64> {
         self.inner.ranges.lock().oldest()
     }
@@ -135,22 +138,21 @@ impl History {
         self.inner.missing()
     }
 
-    /// The first record that this node's retention keeps.
+    /// Returns the number of the first record that this coordinator's retention keeps.
     pub fn retention_start(&self) -> u64 {
         self.inner.retention_start()
     }
 
-    /// The records that this node has, as it tells its peers.
+    /// Returns the inventory of records that this coordinator reports to its peers.
     pub fn inventory(&self) -> RecordInventory {
         RecordInventory { kept_from: self.inner.kept_from(), missing: self.inner.to_fetch() }
     }
 
-    /// The size at the writer's last look. It never waits for the disk.
+    /// Returns the size that the writer thread last measured, without accessing the disk.
     pub fn size(&self) -> AuditLogUsage {
         *self.inner.size.lock()
     }
 
-    /// How it is.
     pub fn status(&self) -> HistoryStatus {
         let (oldest, newest) = {
             let ranges = self.inner.ranges.lock();
@@ -166,12 +168,14 @@ impl History {
         }
     }
 
-    /// Why there is no store at present. Until there is one, the history looks empty.
+    /// Returns the reason why the store is unavailable, if it is. An unavailable store appears
+    /// empty.
     pub fn problem(&self) -> Option<String> {
         Some(self.inner.problem.lock().clone()).filter(|problem| !problem.is_empty())
     }
 
-    /// What a person should know: records that this node lacks, but for those that are on their way.
+    /// Returns a warning for operators if the store is unavailable or has gaps. The newest records,
+    /// which may still be queued, do not count as a gap.
     pub fn warning(&self) -> Option<String> {
         if let Some(problem) = self.problem() {
             return Some(format!(
@@ -191,7 +195,7 @@ impl History {
         })
     }
 
-    /// Waits until everything taken so far is durable; false after `timeout`.
+    /// Waits until all queued records are durable. Returns false on timeout.
     pub fn flush(&self, timeout: Duration) -> bool {
         let (done, answered) = sync_channel(1);
         let until = Instant::now() + timeout;
@@ -208,7 +212,8 @@ impl History {
         answered.recv_timeout(until.saturating_duration_since(Instant::now())).is_ok()
     }
 
-    /// Fills a part of one gap: of the newest for which there is a source. Returns how many records came.
+    /// Fills part of the newest gap for which records are available. Returns the number of records
+    /// fetched.
     pub async fn fill_once(&self, source: &dyn RecordSource) -> usize {
         for gap in self.inner.to_fetch().into_iter().rev() {
             let count = self.fill(gap, source).await;
@@ -219,7 +224,7 @@ impl History {
         0
     }
 
-    /// Fetches the newest records of `gap`. Returns how many came.
+    /// Fetches the newest records of `gap`, and returns their number.
     pub async fn fill(&self, gap: RecordRange, source: &dyn RecordSource) -> usize {
         if self.problem().is_some() {
             return 0;
@@ -227,7 +232,7 @@ impl History {
         let missing = gap.newest(MAX_FETCH);
         let mut records = source.window_records(missing);
         if records.is_empty() {
-            // All of the gap: the newest part of it may be lost everywhere.
+            // Request the whole gap, because its newest part may be lost on every peer.
             records = source.peer_records(gap).await.into_iter().map(Arc::new).collect();
             let next = gap.last.saturating_add(1);
             let next = source.window_records(RecordRange { first: next, last: next }).pop();
@@ -255,7 +260,8 @@ impl History {
         }
     }
 
-    /// Stops counting as missing the records that the retentions of peers have deleted.
+    /// Stops counting records as missing if the peers have deleted them under their retention
+    /// limits.
     pub async fn learn_of_deletions(&self, source: &dyn RecordSource) {
         if self.missing().is_empty() || self.problem().is_some() {
             return;
@@ -273,7 +279,7 @@ impl History {
         }
     }
 
-    /// Fills gaps for as long as the history lives.
+    /// Periodically fetches missing records.
     pub async fn fill_forever(self, source: Arc<dyn RecordSource>) {
         loop {
             aligned_sleep::sleep_aligned(FILL_INTERVAL).await;
@@ -282,7 +288,8 @@ impl History {
         }
     }
 
-    /// Whether everything taken so far is stored, soon.
+    /// Flushes the queued records without blocking the runtime. Returns false if that takes too
+    /// long.
     pub async fn flush_async(&self) -> bool {
         let history = self.clone();
         let flushed = regent_tasks::spawn_blocking(move || history.flush(FILL_INTERVAL));
@@ -290,8 +297,8 @@ impl History {
     }
 }
 
-/// Those of `records`, in order, that lead to `next`, the record that follows the last of them. A peer of
-/// another life of the cluster has records with the same numbers and good hashes.
+/// Keeps the suffix of `records` whose hash chain leads to `next`, the record after them. A peer
+/// from another cluster incarnation may have records with the same numbers and valid hashes.
 fn keep_chained_suffix(
     mut records: Vec<Arc<AuditRecord>>,
     next: Option<&AuditRecord>,

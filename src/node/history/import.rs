@@ -1,4 +1,4 @@
-//! Writes the history of a node that has never run, from the records of a backup.
+//! Builds the local audit store of a new coordinator from the records in a backup.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,8 @@ use regent_core::state::audit::AuditRecord;
 use super::store::{AuditStore, StoreError};
 use super::writer::MAX_BATCH;
 
-/// A new store. Unlike a running node's, it reports each error and drops no record.
+/// Writer for a new audit store. Unlike the writer of a running coordinator, it reports every error
+/// and drops no record.
 pub(crate) struct HistoryImport {
     store: AuditStore,
     batch: Vec<AuditRecord>,
@@ -19,7 +20,7 @@ impl HistoryImport {
         Ok(Self { store: AuditStore::open(dir).map_err(io::Error::other)?, batch: Vec::new() })
     }
 
-    /// Takes a verified record.
+    /// Adds a record that the caller has verified.
     pub(crate) fn add(&mut self, record: AuditRecord) -> io::Result<()> {
         self.batch.push(record);
         if self.batch.len() < MAX_BATCH {
@@ -28,7 +29,8 @@ impl HistoryImport {
         self.write().map_err(io::Error::other)
     }
 
-    /// Returns when the store is durable. A retention has deleted the records before `kept_from`.
+    /// Writes the remaining records and makes the store durable. Records before `kept_from` are
+    /// marked as deleted by retention.
     pub(crate) fn finish(mut self, kept_from: u64) -> io::Result<()> {
         let written = self.store.set_kept_from(kept_from).and_then(|()| self.write());
         written.and_then(|()| self.store.sync()).map_err(io::Error::other)

@@ -1,16 +1,15 @@
-//! The audit records that outgrew the replicated window, in a sled store on each node.
+//! Each coordinator's local sled store of audit records, including those older than the window of
+//! recent records in the replicated state.
 //!
-//! Safety does not depend on this store, but records beyond the window exist only here and in backups. A
-//! node fills its store from the window and from its peers. A record that does not verify counts as
-//! missing. A store that does not open is set aside, and the node fills a new one.
-//!
-//! The history must never delay `apply`. Records pass through a bounded queue, and those that do not fit
-//! are a gap that is filled later.
+//! Safety does not depend on this store, but the older records exist only here and in backups.
+//! Missing or corrupt records are fetched from the window or from peers, and a store that does not
+//! open is moved aside and rebuilt. Records pass through a bounded queue so that `apply` is never
+//! delayed; an overflow leaves a gap that is filled later.
 //!
 //! ```text
-//! 1 ......... wanted ......... kept_from ......................... head
-//!   deleted by    deleted earlier, or by a peer:   stored, or missing:
-//!   this node     fetched if a peer has them       fetched, and warned of
+//! 1 ......... retention start ......... kept_from ......................... head
+//!   deleted by this    deleted earlier, or by a peer:   stored, or missing:
+//!   coordinator        fetched if a peer has them       fetched, with a warning
 //! ```
 
 mod compact;
@@ -34,17 +33,17 @@ pub use handle::{History, HistoryConfig, HistoryPage, HistoryStatus};
 pub(crate) use import::HistoryImport;
 pub(crate) use store::{decode_record, encode_record};
 
-/// Where missing records come from.
+/// Supplies the audit records that the local store lacks.
 pub trait RecordSource: Send + Sync + 'static {
-    /// Records `missing.first` to `missing.last` that the replicated window still holds, in order;
-    /// may be fewer.
+    /// Returns the records in `missing` that the replicated state still contains, in order. The
+    /// result may be incomplete.
     fn window_records(&self, missing: RecordRange) -> Vec<Arc<AuditRecord>>;
 
-    /// The newest of them that a peer has, in order; may be fewer. Errors are an empty answer: peers are
-    /// asked again later.
+    /// Returns the newest records in `missing` that a peer has, in order. An error gives an empty
+    /// result, and the peers are queried again later.
     fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>>;
 
-    /// The records that each peer has, of those peers that answer.
+    /// Returns the record inventory of each peer that responds.
     fn peer_inventories(&self) -> BoxFuture<'static, Vec<RecordInventory>> {
         Box::pin(std::future::ready(Vec::new()))
     }

@@ -1,7 +1,8 @@
-//! The sled store itself: records by number, each verified when it is read.
+//! The sled database of audit records, keyed by record number. Each record is verified when it is
+//! read.
 //!
-//! sled 0.34 is known to panic on some damaged files; callers must expect that (see [`guarded`]). Its
-//! `flush` hands bytes to the kernel and does not sync them, so [`Store::sync`] does.
+//! sled 0.34 panics on some damaged files, so calls go through [`catch_sled_panic`]. Its `flush`
+//! only passes bytes to the kernel; [`AuditStore::sync`] makes them durable.
 
 use std::cell::Cell;
 use std::fs::{self, File, TryLockError};
@@ -16,22 +17,25 @@ use regent_core::state::audit::AuditRecord;
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::store::vfs::{Vfs as _, is_resource_exhausted};
 
-/// sled's page cache: the newest records are read from the replicated window, so old ones may be
-/// slow.
+/// Size of sled's page cache. It can be small, because the newest records are read from the
+/// replicated state.
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;
-/// With less space than this a panic of sled's is taken for a full disk: it writes half a MiB at a time.
+/// With less free space than this, a sled panic is attributed to a full disk. sled writes half a
+/// MiB at a time.
 const LOW_FREE_SPACE_BYTES: u64 = 4 * 1024 * 1024;
 /// How long an open waits for the lock of a store that was just closed.
 pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
-/// Written into the store; another one is set aside.
+/// Format marker in the store. A store with another marker is moved aside.
 const FORMAT: &[u8] = b"regent history 1";
 const FORMAT_KEY: &[u8] = b"format";
-/// Records before this number were deleted by a retention. An older release ignores the key.
+/// Key of the number before which retention has deleted all records. Older releases ignore this
+/// key.
 const KEPT_FROM_KEY: &[u8] = b"kept_from";
-/// The names of stores that were set aside. A failing disk makes a new one with each sync.
+/// Extensions for damaged stores that were moved aside. Only two are kept, because a failing disk
+/// produces one at every sync.
 const SET_ASIDE_EXTENSIONS: [&str; 2] = ["set-aside", "set-aside-2"];
 
-/// The store is of no use any more.
+/// An error after which the store must be closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
     #[error("the embedded database (sled) returned an error")]
@@ -47,17 +51,18 @@ pub(super) enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the store is as good as before, and only the system has run out of something: then it must
-    /// be closed and opened again later, never set aside. A disk fills on all nodes at the same time, and
-    /// no node would have the records any more.
+    /// True if the store is intact and the error comes from a held lock or an exhausted resource.
+    /// Such a store must be reopened later, never moved aside: disks fill on all coordinators at
+    /// the same time, so all copies of the records would be lost.
     pub(super) fn is_transient(&self, dir: &Path) -> bool {
-        // sled's errors forget the system's code, so the system is asked again.
+        // sled's errors drop the OS error code, so test directly whether file descriptors are
+        // exhausted.
         let has_no_files = || File::open(dir).is_err_and(|error| is_resource_exhausted(&error));
         match self {
             Self::Sled(sled::Error::Io(error)) | Self::Io(error) => {
                 is_resource_exhausted(error) || has_no_files()
             }
-            // sled panics in some of these cases, too.
+            // sled may also panic when the disk is full.
             Self::Panic(_) => {
                 RealDisk.free_bytes(dir).is_ok_and(|free| free < LOW_FREE_SPACE_BYTES)
             }
@@ -67,10 +72,10 @@ impl StoreError {
     }
 }
 
-/// What lies under a number.
+/// Result of reading a record by its number.
 pub(super) enum RecordLookup {
     Good(Box<AuditRecord>),
-    /// Its bytes are not a record, or not that one.
+    /// The stored bytes do not decode, or have the wrong number or hash.
     Bad,
     Nothing,
 }
@@ -81,7 +86,8 @@ pub(super) struct AuditStore {
     records: PanicSafeHandle<sled::Tree>,
 }
 
-/// A handle of sled's. The last one syncs the file when it is dropped, and panics if that fails.
+/// Wraps a sled handle to catch a panic on drop. Dropping the last handle syncs the file, and sled
+/// panics if that fails.
 struct PanicSafeHandle<T>(Option<T>);
 
 impl<T> Deref for PanicSafeHandle<T> {
@@ -112,7 +118,8 @@ thread_local! {
     static IS_GUARDED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A panic that becomes an error is logged as that error. Its usual report would look like a crash.
+/// Installs a panic hook that is silent for caught sled panics. They are logged as errors, and the
+/// usual report would look like a crash.
 fn report_only_unguarded_panics() {
     static ONCE: Once = Once::new();
     // The hook cannot change while a thread unwinds.
@@ -134,7 +141,7 @@ pub(super) fn catch_sled_panic<T>(
 ) -> Result<T, StoreError> {
     report_only_unguarded_panics();
     let was_guarded = IS_GUARDED.replace(true);
-    // Safe to go on after a panic: the store is thrown away then.
+    // Continuing after a panic is safe, because the store is then discarded.
     let outcome = catch_unwind(AssertUnwindSafe(f));
     IS_GUARDED.set(was_guarded);
     outcome.unwrap_or_else(|panic| {
@@ -151,7 +158,7 @@ fn key(number: u64) -> [u8; 8] {
 /// sled's threads release the lock a moment after the store is dropped. Until then sled refuses to open the
 /// store, with an error that looks like damage.
 pub(super) fn wait_for_lock(dir: &Path, limit: Duration) -> Result<(), StoreError> {
-    // sled makes a missing file, and reports other problems itself.
+    // sled creates a missing file, and reports other problems itself.
     let Ok(file) = File::open(dir.join("db")) else { return Ok(()) };
     let began = Instant::now();
     loop {
@@ -169,7 +176,7 @@ pub(super) fn wait_for_lock(dir: &Path, limit: Duration) -> Result<(), StoreErro
 impl AuditStore {
     /// Opens or creates the store in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
-        // Before sled makes it, which would let all users read it: the chain is for auditors.
+        // Create the directory first, because sled would make the audit log readable by all users.
         RealDisk.create_dir_all(dir)?;
         RealDisk.restrict_to_owner(dir)?;
         wait_for_lock(dir, LOCK_WAIT)?;
@@ -200,7 +207,7 @@ impl AuditStore {
         })
     }
 
-    /// Writes records; all of them or, after a crash, any of them.
+    /// Writes the records. After a crash, any subset of them may be present.
     pub(super) fn put<'a>(
         &self,
         records: impl IntoIterator<Item = &'a AuditRecord>,
@@ -214,7 +221,8 @@ impl AuditStore {
         })
     }
 
-    /// The number before which a retention has deleted the records; 1 if it has deleted none.
+    /// Returns the number before which retention has deleted all records, or 1 if none were
+    /// deleted.
     pub(super) fn kept_from(&self) -> Result<u64, StoreError> {
         catch_sled_panic(|| {
             let bytes = self.db.get(KEPT_FROM_KEY)?;
@@ -240,8 +248,8 @@ impl AuditStore {
         })
     }
 
-    /// Calls `seen` with each number in order: `true` for a good record that follows the good one
-    /// before it.
+    /// Calls `seen` for each stored number in order, with `true` if the record is valid and its
+    /// hash chain matches the preceding record.
     pub(super) fn scan(&self, mut seen: impl FnMut(u64, bool)) -> Result<(), StoreError> {
         catch_sled_panic(|| {
             let mut before: Option<(u64, [u8; 32])> = None;
@@ -265,7 +273,7 @@ impl AuditStore {
         })
     }
 
-    /// The bytes of the records from `first` on.
+    /// Returns the total size of the records from `first` on.
     pub(super) fn record_bytes(&self, first: u64) -> Result<u64, StoreError> {
         let lengths = || self.records.range(key(first)..).values().map(|it| Ok(it?.len() as u64));
         catch_sled_panic(|| lengths().sum())
@@ -284,12 +292,12 @@ impl AuditStore {
         copy.flush().and_then(|()| copy.sync())
     }
 
-    /// Hands what is buffered to the kernel.
+    /// Passes buffered writes to the kernel, without syncing them.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
         catch_sled_panic(|| Ok(self.db.flush().map(|_| ())?))
     }
 
-    /// Makes durable what was flushed.
+    /// Makes the flushed writes durable.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
@@ -315,7 +323,7 @@ impl AuditStore {
     }
 }
 
-/// A record as the store and backups keep it.
+/// Encodes a record in the format of the store and of backups.
 pub(crate) fn encode_record(record: &AuditRecord) -> Vec<u8> {
     let mut bytes = postcard::to_stdvec(record).expect("a record has only plain fields");
     bytes.extend(record.encode_reason_codes());
@@ -337,10 +345,10 @@ fn verify_record(number: u64, bytes: &[u8]) -> RecordLookup {
     }
 }
 
-/// Moves an unusable store out of the way, and returns its new place.
+/// Moves an unusable store aside, and returns its new path.
 ///
-/// It may have the only copy of its records. So when all places are taken, the smallest store is deleted
-/// and not the oldest. `None`: that was the store in `dir`.
+/// The store may have the only copy of its records, so when both names are taken, the smallest
+/// store is deleted instead of the oldest. Returns `None` if that was the store in `dir`.
 pub(super) fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     let size = |store: &Path| fs::metadata(store.join("db")).map_or(0, |file| file.len());
     let [first, second] = SET_ASIDE_EXTENSIONS.map(|name| dir.with_extension(name));

@@ -1,4 +1,5 @@
-//! Tests of the history as a whole.
+//! Tests the audit history store as a whole, including restarts and the repair of lost or damaged
+//! records.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;

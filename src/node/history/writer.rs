@@ -1,5 +1,5 @@
-//! The one thread that writes the history and applies its retention, and the state that it shares with
-//! readers.
+//! The single thread that writes the local audit store and applies its retention, and the state
+//! that it shares with readers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,16 +17,18 @@ use super::store::{AuditStore, RecordLookup, StoreError, set_aside};
 use super::{HistoryConfig, HistoryPage, compact};
 use crate::http::metrics::Metrics;
 
-/// Records written at once.
+/// Maximum number of records per write.
 pub(super) const MAX_BATCH: usize = 1_024;
-/// Records deleted at once. A new retention may delete millions, and new records must not wait for that.
+/// Maximum number of records deleted per step. A new retention limit may delete millions, and new
+/// records must not wait for that.
 const MAX_DELETED: u64 = 4_096;
 /// A store that cannot be opened is tried again after this long.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(30);
-/// What a power cut may take: the replicated window has it still. Each sync delays those of the log.
+/// Interval between syncs. Records lost in a power failure are still in the replicated state, and
+/// more frequent syncs would delay those of the Raft log.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// Where a link is broken the records below it are of another life of the cluster; so many are
-/// given up at once, and fetched again.
+/// Number of records that are discarded and fetched again at a break in the hash chain, because
+/// they belong to another cluster incarnation.
 const BROKEN_CHAIN_DISCARD_COUNT: u64 = 1_024;
 
 pub(super) enum WriterRequest {
@@ -40,7 +42,8 @@ pub(super) struct HistoryState {
     pub store: RwLock<Option<AuditStore>>,
     pub ranges: Mutex<StoredRanges>,
     pub head: AtomicU64,
-    /// Records before this number were deleted by a retention: this node's, an earlier one, or a peer's.
+    /// Records before this number were deleted under a retention limit: the current one, an earlier
+    /// one, or a peer's.
     pub kept_from: AtomicU64,
     pub size: Mutex<AuditLogUsage>,
     pub problem: Mutex<String>,
@@ -89,10 +92,10 @@ impl HistoryState {
                 sync_at = None;
                 self.sync();
             }
-            // The figures come first: a caller that waited for the flush may look at them.
+            // Update the metrics first, because a caller that waited for the flush may read them.
             self.update_metrics();
             for done in waiting {
-                // The caller may wait no longer. That is no error.
+                // The caller may have stopped waiting, which is not an error.
                 let _ = done.try_send(());
             }
         }
@@ -142,15 +145,15 @@ impl HistoryState {
         Ok(())
     }
 
-    /// The next records that the retention deletes.
+    /// Returns the next range of records that retention deletes.
     fn expired(&self) -> Option<RecordRange> {
         let (first, retain_from) = (self.ranges.lock().oldest()?, self.retention_start());
         (first < retain_from)
             .then(|| RecordRange { first, last: retain_from.min(first + MAX_DELETED) - 1 })
     }
 
-    /// After a restore the chain goes on from an older record: numbers come again with another
-    /// content. What does not link with the record at hand is of the other life and goes.
+    /// Deletes stored records whose hash chain does not match `record`. After a restore, the chain
+    /// continues from an older record, so numbers are reused with different content.
     fn discard_conflicting_records(
         &self,
         store: &AuditStore,
@@ -187,8 +190,8 @@ impl HistoryState {
     pub(super) fn list(&self, from: u64, limit: usize) -> HistoryPage {
         let mut page = HistoryPage::default();
         let mut bad = None;
-        // The thread may fill a gap after the read below has met it. The page must still name that gap,
-        // or its reader takes it for the end of the history.
+        // The writer may fill a gap after the read below has stopped at it. The page must still
+        // report that gap, or the reader would take it for the end of the audit log.
         let missing_before = self.to_fetch();
         {
             let store = self.store.read();
@@ -235,7 +238,7 @@ impl HistoryState {
         page
     }
 
-    /// First number that is to be kept.
+    /// Returns the number of the first record that the configured retention keeps.
     pub(super) fn retention_start(&self) -> u64 {
         let head = self.head.load(Ordering::Relaxed);
         self.config.keep_records.map_or(1, |keep| head.saturating_sub(keep).saturating_add(1))
@@ -251,7 +254,7 @@ impl HistoryState {
         self.ranges.lock().missing(self.kept_from(), head)
     }
 
-    /// The records that are not stored, and that this node would keep.
+    /// Returns the records that are not stored, and that this coordinator would retain.
     pub(super) fn to_fetch(&self) -> Vec<RecordRange> {
         let head = self.head.load(Ordering::Relaxed);
         self.ranges.lock().missing(self.retention_start(), head)
@@ -298,8 +301,8 @@ impl HistoryState {
         Ok(())
     }
 
-    /// The store is of no use now. Where the system has run out of something it is opened again later;
-    /// otherwise it is set aside and begun anew, and the other nodes have what was in it.
+    /// Closes the store after an error. After a transient error it is reopened later. Otherwise it
+    /// is moved aside, and a new store is filled from the other coordinators.
     fn handle_store_error(&self, error: &StoreError) {
         let mut store = self.store.write();
         *store = None;

@@ -1,23 +1,23 @@
-//! Liveness and readiness, with reasons.
+//! Liveness and readiness of a coordinator, with reasons.
 //!
-//! *Live* means: the process answers, do not restart it. A node without a leader or with a full
-//! disk is live: restarting it would only cost the quorum another member. *Ready* means: send it
-//! requests; whatever stands against it is listed, one reason a line.
+//! *Live* means that the process should not be restarted. A coordinator without a leader or with a
+//! full disk is still live, because a restart would only cost the quorum another member. *Ready*
+//! means that it can serve requests.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-/// What stands against sending requests to this node.
+/// The reasons, if any, why this coordinator should not receive requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
-    /// Reasons by subject; empty: ready.
+    /// Reasons for being unready, keyed by subject. Empty if there are none.
     pub unready_reasons: BTreeMap<&'static str, String>,
     /// Set when the process can do nothing useful any more and should be restarted.
     pub fatal_reason: Option<String>,
 }
 
-/// Shared by all parts of a node; cheap to clone.
+/// Cheaply cloneable handle through which all components update the coordinator's health.
 #[derive(Clone, Debug)]
 pub struct CoordinatorHealth {
     inner: watch::Sender<Readiness>,
@@ -30,14 +30,15 @@ impl Default for CoordinatorHealth {
 }
 
 impl CoordinatorHealth {
-    /// A node that has just started: not ready until its `start` reason is cleared.
+    /// Creates the health of a new coordinator, which is unready until its `start` reason is
+    /// cleared.
     pub fn starting() -> Self {
         let health = Self { inner: watch::Sender::default() };
         health.set("start", Some("the coordinator is starting"));
         health
     }
 
-    /// Sets (or with `None` clears) what stands against readiness under `subject`.
+    /// Sets the reason for being unready under `subject`, or clears it with `None`.
     pub fn set(&self, subject: &'static str, reason: Option<&str>) {
         self.inner.send_if_modified(|inner| {
             let before = match reason {
@@ -48,17 +49,18 @@ impl CoordinatorHealth {
         });
     }
 
-    /// A receiver of every change.
+    /// Subscribes to changes of readiness.
     pub(crate) fn watch(&self) -> watch::Receiver<Readiness> {
         self.inner.subscribe()
     }
 
-    /// The node will never work again in this process (consensus stopped, state hash mismatch).
+    /// Marks the process as permanently failed, for example after Raft has stopped or the state
+    /// hash has diverged.
     pub fn set_dead(&self, reason: &str) {
         self.inner.send_modify(|inner| inner.fatal_reason = Some(reason.to_owned()));
     }
 
-    /// What is known now.
+    /// Returns the current readiness.
     pub fn get(&self) -> Readiness {
         self.inner.borrow().clone()
     }

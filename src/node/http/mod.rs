@@ -1,9 +1,7 @@
-//! The node's HTTP port: metrics for Prometheus, liveness and readiness for the tools that restart
-//! nodes or route to them.
+//! The coordinator's read-only HTTP port, which serves Prometheus metrics, liveness and readiness.
 //!
-//! It reads, it never changes anything, and nothing waits for it. It is served over the same mTLS
-//! as every other port; plaintext is possible on loopback (see [`server::Plaintext`]), and on the
-//! separate port of `monitor`.
+//! It uses the same mTLS as the other ports. Plaintext is possible on loopback (see
+//! [`server::Plaintext`]), and on the separate port of `monitor`.
 
 pub mod health;
 pub mod metrics;

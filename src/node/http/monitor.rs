@@ -1,4 +1,5 @@
-//! The port `listen.monitor`: the pages of the HTTP port without TLS, for probes that have no certificate.
+//! The `listen.monitor` port, which serves metrics and health checks without TLS, for probes that
+//! have no certificate.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,10 +13,10 @@ use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::run::{RunError, listen};
 
-/// Connections at a time: a kubelet, an operator and a few scrapers.
+/// Maximum number of concurrent connections: enough for a kubelet, an operator and a few scrapers.
 const CONNECTIONS: usize = 32;
 
-/// Admits every peer.
+/// Accepts every peer without TLS.
 struct AcceptAll;
 
 impl HttpHandshake for AcceptAll {
@@ -29,7 +30,7 @@ impl HttpHandshake for AcceptAll {
     }
 }
 
-/// The open files that the port may take.
+/// Returns the number of file descriptors that this port may use.
 pub(crate) fn file_budget(config: &NodeConfig) -> usize {
     if config.listen.monitor.is_some() { CONNECTIONS } else { 0 }
 }
@@ -42,7 +43,7 @@ pub(crate) async fn open(config: &NodeConfig) -> Result<Option<TcpListener>, Run
     }
 }
 
-/// Serves until `stop`.
+/// Spawns a task that serves the port until `stop` is signalled.
 pub(crate) fn spawn_server(
     context: &NodeContext,
     port: Option<TcpListener>,

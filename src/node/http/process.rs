@@ -1,7 +1,7 @@
-//! What the kernel says about this process: memory, processor time, open files.
+//! Process metrics: memory, CPU time and open files.
 //!
-//! Read from /proc at each scrape; a value that cannot be read keeps its last figure, for a missing
-//! figure is no reason to fail a scrape.
+//! They are read from /proc at each scrape. A metric that cannot be read keeps its last value, so
+//! that the scrape still succeeds.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use super::metrics::Metrics;
 /// Clock ticks a second in /proc/self/stat; fixed by the kernel's user interface.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Fills the process family before each scrape.
+/// Registers a callback that updates the process metrics before each scrape.
 pub fn watch_process(metrics: &Metrics) {
     let started = Instant::now();
     metrics.before_scrape(move |metrics| {
@@ -35,7 +35,7 @@ pub fn resident_bytes() -> Option<i64> {
     line.trim().strip_suffix("kB")?.trim().parse::<i64>().ok().map(|kib| kib * 1024)
 }
 
-/// Processor seconds this process has used, user and system.
+/// Returns the user and system CPU time of this process, in seconds.
 pub fn cpu_seconds() -> Option<f64> {
     let text = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The program's name may hold spaces and brackets: fields are counted after the last bracket.

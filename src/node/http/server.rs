@@ -1,8 +1,8 @@
-//! Serving the HTTP port: axum behind whatever turns a TCP connection into a verified stream.
+//! The HTTP server: axum behind a pluggable handshake that authenticates each TCP connection.
 //!
-//! All connections share one [`Room`], where the newest one always gets a seat: silent strangers cannot
-//! keep a scrape from being answered. Handshakes run in tasks of their own with a deadline, and each
-//! connection has a longest life.
+//! When the connection limit is reached, a new connection evicts an older one, so that idle
+//! unauthenticated peers cannot block a scrape. Each handshake runs in its own task with a timeout,
+//! and each connection has a maximum lifetime.
 
 use std::future::Future;
 use std::io;
@@ -30,22 +30,23 @@ use regent_rpc::tls::{Connection, Tls};
 use super::health::CoordinatorHealth;
 use super::metrics::{KindLabel, Metrics, successor};
 
-/// Connections open at once: a handful of scrapers and probes, and strangers.
+/// Maximum number of open connections, including unauthenticated ones.
 const MAX_CONNECTIONS: usize = 256;
-/// A handshake takes two round trips; this is generous for other continents.
+/// A handshake takes two round trips, so this timeout is generous even between continents.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a lasting trouble is logged.
+/// Minimum interval between log lines about a persistent accept error.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// After a connection that could not be accepted.
+/// Delay after a failed accept.
 const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(100);
-/// Scrapers connect again without noticing; what sends nothing is dropped by then.
+/// Maximum lifetime of a connection, which also removes idle ones. Scrapers reconnect
+/// automatically.
 const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Turns an accepted connection into a stream of a verified peer (`regent_rpc::tls`), or fails.
 pub trait HttpHandshake: Send + Sync + 'static {
-    /// The stream that HTTP is spoken on.
+    /// The stream type that carries HTTP after the handshake.
     type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-    /// One handshake.
+    /// Performs the handshake on one connection.
     fn handshake(
         &self,
         stream: TcpStream,
@@ -53,8 +54,9 @@ pub trait HttpHandshake: Send + Sync + 'static {
     ) -> BoxFuture<'static, io::Result<Self::Io>>;
 }
 
-/// No TLS, for scrapers that cannot speak it (kubelets, old Prometheus). Only on loopback: a
-/// sidecar proxy or `ssh -L` must stand in front. [`refuse_plaintext`] refuses any other address.
+/// Handshake without TLS, for scrapers that do not support it (kubelets, old Prometheus).
+/// [`refuse_plaintext`] allows it only on loopback, so remote access needs a sidecar proxy or
+/// `ssh -L`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plaintext;
 
@@ -103,7 +105,7 @@ impl HttpHandshake for MutualTls {
     }
 }
 
-/// `http_plaintext` with an address that others can reach.
+/// Error for `http_plaintext` on an address other than loopback.
 #[derive(Debug, thiserror::Error)]
 #[error("http_plaintext is allowed only on a loopback address, and {0} is not one")]
 pub struct PlaintextExposed(pub SocketAddr);
@@ -125,7 +127,7 @@ struct HttpState {
     health: CoordinatorHealth,
 }
 
-/// The routes; also what tests call without a socket.
+/// Builds the HTTP routes. Tests call them without a socket.
 pub fn router(metrics: Arc<Metrics>, health: CoordinatorHealth) -> Router {
     Router::new()
         .route("/metrics", get(scrape))
@@ -159,10 +161,10 @@ async fn readyz(State(shared): State<HttpState>) -> impl IntoResponse {
     (code, readiness.body())
 }
 
-/// Serves until `stop` says true or its sender is gone.
+/// Serves until `stop` becomes true or its sender is dropped.
 ///
 /// # Errors
-/// Only when the listener itself is lost; failed handshakes are counted and go on.
+/// Fails only if the listener is lost. Failed handshakes are only counted.
 pub async fn serve<S: HttpHandshake>(
     listener: TcpListener,
     secure: S,
@@ -173,10 +175,10 @@ pub async fn serve<S: HttpHandshake>(
     serve_with_limit(MAX_CONNECTIONS, listener, secure, metrics, health, stop).await
 }
 
-/// As [`serve`], with `most` connections open at once.
+/// Like [`serve`], with at most `most` open connections.
 ///
 /// # Errors
-/// As [`serve`].
+/// Same as [`serve`].
 pub async fn serve_with_limit<S: HttpHandshake>(
     most: usize,
     listener: TcpListener,
@@ -212,7 +214,7 @@ async fn accept_loop<S: HttpHandshake>(
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // No file is left, mostly: going on at once would spin.
+                // File descriptors are usually exhausted here, so retrying immediately would spin.
                 if quiet_until.is_none_or(|at| Instant::now() >= at) {
                     tracing::warn!(
                         %error,
@@ -280,7 +282,8 @@ impl<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static> axum::serve::Listener
     }
 }
 
-/// A stream that fails once it has lived long enough or must make room, and has a seat until then.
+/// A stream that occupies a connection slot, and fails once it reaches its maximum lifetime or is
+/// evicted.
 struct EvictableStream<Io> {
     stream: Io,
     lifetime: Pin<Box<Sleep>>,

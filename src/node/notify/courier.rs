@@ -1,4 +1,5 @@
-//! The delivery to one receiver: in order, at least once, with backoff. Each receiver has its own task.
+//! Delivers notifications to one receiver, in order and at least once, with backoff after failures.
+//! Each receiver has its own task.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,33 +16,37 @@ use super::send::DeliveryFailure;
 use crate::config::{NotificationReceiver, ReceiverKind};
 use crate::context::NodeContext;
 
-/// A receiver that is back gets its messages within this time.
+/// Maximum delay between retries, so a receiver that has recovered gets its messages within this
+/// time.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The longest `Retry-After` that is obeyed.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
-/// After this many refusals of the oldest notification, the courier tries later ones.
+/// After the receiver has rejected the oldest notification this many times, later ones are tried
+/// too.
 const REFUSALS_BEFORE_SKIP: u32 = 5;
-/// How many notifications it then tries.
+/// Maximum number of notifications tried in one round while the oldest is being rejected.
 const MAX_TRIED_PER_ROUND: usize = 8;
-/// Alertmanager forgets an alert that is not repeated, and keeps none over its restart.
+/// Interval at which alerts are resent to Alertmanager, which forgets alerts that are not repeated,
+/// and all alerts when it restarts.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// Alertmanager asks its clients to repeat a resolved alert for this long.
 const RESEND_RESOLVED_FOR_MS: u64 = 300_000;
-/// Elections and rolling restarts take less.
+/// Time without a majority after which the `no_quorum` alert opens. Elections and rolling restarts
+/// take less.
 const NO_QUORUM_ALERT_DELAY: Duration = Duration::from_secs(15);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct NotificationCourier {
     node: Arc<NodeContext>,
     receiver: NotificationReceiver,
-    /// The attempts in a row that the receiver has refused.
+    /// Number of consecutive attempts that the receiver has rejected.
     refusal_count: u32,
     repeated_at: Option<Instant>,
-    /// The notifications that have lately ended an alert at Alertmanager, each as it was first sent.
+    /// Resolutions recently sent to Alertmanager, kept so that they can be repeated unchanged.
     recent_resolutions: Vec<(Notification, DeliveryContext)>,
-    /// Since when this node reaches no majority.
+    /// Time since which this coordinator has been unable to reach a majority.
     isolated_since: Option<Instant>,
-    /// This node's alert about that, and whether the receiver has it.
+    /// This coordinator's open `no_quorum` alert, and whether it has been delivered.
     no_quorum: Option<(Notification, bool)>,
 }
 
@@ -65,7 +70,8 @@ impl NotificationCourier {
         this
     }
 
-    /// This file has the time of an open `no_quorum`, so that the next start of the node can resolve it.
+    /// Returns the file that stores when the open `no_quorum` alert began, so that the coordinator
+    /// can resolve it after a restart.
     fn no_quorum_marker_path(&self) -> PathBuf {
         self.node.config.data_dir.join(format!("no-quorum.{}", self.receiver.name))
     }
@@ -129,7 +135,8 @@ impl NotificationCourier {
         Ok(())
     }
 
-    /// A deposed leader could open an alert again that its successor has resolved.
+    /// True if a quorum confirms that this coordinator leads. Without the check, a deposed leader
+    /// could reopen an alert that its successor has resolved.
     async fn is_confirmed_leader(&self) -> bool {
         self.node.leadership.is_leader()
             && self.has_majority().await
@@ -164,10 +171,11 @@ impl NotificationCourier {
         Ok(())
     }
 
-    /// Returns the receiver's new position, and how many notifications it has refused on the way there.
+    /// Delivers the next notification. Returns the receiver's new outbox position, and the number
+    /// of rejected notifications that were skipped.
     ///
-    /// A wrong key is refused with the same status as a wrong message. So a notification is dropped only
-    /// when the receiver takes a later one.
+    /// A wrong key is rejected with the same status as a bad message, so a notification is dropped
+    /// only once the receiver accepts a later one.
     async fn deliver_next(&mut self) -> Result<(u64, u64), DeliveryFailure> {
         let receiver = &self.receiver.name.clone();
         let most = if self.refusal_count < REFUSALS_BEFORE_SKIP { 1 } else { MAX_TRIED_PER_ROUND };
@@ -201,7 +209,8 @@ impl NotificationCourier {
         refusals.into_iter().next().map_or(Ok((end, 0)), |(_, failure)| Err(failure))
     }
 
-    /// Without a leader each node repeats, or Alertmanager would call the alerts resolved.
+    /// Resends open and recently resolved alerts to Alertmanager. Without a leader every
+    /// coordinator does so, or Alertmanager would consider the open alerts resolved.
     async fn resend_to_alertmanager(&mut self) -> Result<(), DeliveryFailure> {
         let is_due = self.repeated_at.is_none_or(|at| at.elapsed() >= RESEND_INTERVAL);
         if self.receiver.kind != ReceiverKind::Alertmanager || !is_due {
@@ -218,7 +227,8 @@ impl NotificationCourier {
             let open =
                 Vec::from_iter(self.node.state.read().alerts().values().map(|it| it.last.clone()));
             for mut it in open.into_iter().chain(self.no_quorum.clone().map(|(it, _)| it)) {
-                // Another post of the severity that an update has ended would let it linger again.
+                // Do not resend the severity that an update has ended, because that would extend it
+                // in Alertmanager.
                 it.escalated_from.take_if(|_| it.transition == AlertTransition::Updated);
                 if self.receiver.accepts_notification(&it) {
                     self.send(&it).await?;
@@ -231,7 +241,8 @@ impl NotificationCourier {
         Ok(())
     }
 
-    /// The outbox needs a majority, so this alert goes around it.
+    /// Opens or resolves the `no_quorum` alert. It is sent directly, because the outbox needs a
+    /// majority.
     async fn report_quorum(&mut self) -> Result<(), DeliveryFailure> {
         let (node, now) = (self.node.node, self.node.clock.wall());
         self.isolated_since =
@@ -240,7 +251,7 @@ impl NotificationCourier {
             && self.isolated_since.is_some_and(|it| it.elapsed() >= NO_QUORUM_ALERT_DELAY)
         {
             self.no_quorum = Some((self.no_quorum_notification(now), false));
-            // A full or stalled disk must not hold the alert up.
+            // A full or stalled disk must not delay the alert.
             let (marker, text) = (self.no_quorum_marker_path(), format!("{}\n", now.0));
             let write = regent_tasks::spawn_blocking(move || std::fs::write(marker, text));
             let _ = tokio::time::timeout(CONFIRM_TIMEOUT, write).await;
@@ -250,7 +261,8 @@ impl NotificationCourier {
                 self.send(&opened).await?;
                 self.no_quorum = Some((opened, true));
             }
-            // A node that has just started does not know yet that it is alone.
+            // Confirm the majority before resolving, because a coordinator that has just started
+            // does not yet know whether it is isolated.
             Some((opened, true)) if self.isolated_since.is_none() && self.has_majority().await => {
                 let title =
                     format!("coordinator {node} can reach a majority of the coordinators again");

@@ -1,4 +1,5 @@
-//! A notification in the format of each kind of receiver. docs/notifications.md names the specifications.
+//! Formats a notification as HTTP requests for a webhook, PagerDuty, Slack or Alertmanager.
+//! docs/notifications.md lists the specifications.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use regent_core::alert::{AlertKind, AlertMessage, AlertSeverity, AlertTransition, Notification};
@@ -17,10 +18,11 @@ const MIN_KEY_BYTES: usize = 24;
 const MAX_SUMMARY_CHARS: usize = 1_024;
 /// Slack's limit for the text of a section.
 const MAX_SECTION_CHARS: usize = 3_000;
-/// Alertmanager tells nobody of an alert that ends within its `group_wait`, which is 30 s by default.
+/// Time for which a resolved alert stays active in Alertmanager, which reports no alert that ends
+/// within its `group_wait` (30 s by default).
 const LINGER_MS: u64 = 60_000;
 
-/// The surroundings of one attempt.
+/// Context for formatting one delivery attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeliveryContext {
     pub cluster: String,
@@ -31,16 +33,17 @@ pub(super) struct DeliveryContext {
     pub now: WallMs,
 }
 
-/// A notification on its way to one receiver.
+/// A notification together with everything needed to format it for one receiver.
 pub(super) struct NotificationEnvelope<'a> {
     pub receiver: &'a NotificationReceiver,
-    /// The content of its `secret_file`, or nothing.
+    /// Contents of the receiver's `secret_file`, or empty if it has none.
     pub secret: &'a str,
     pub notification: &'a Notification,
     pub setting: &'a DeliveryContext,
 }
 
-/// Reasons and messages of servers come from other people. Some characters reverse the text that follows.
+/// Replaces control and text-direction characters with spaces. Reasons and server messages are
+/// untrusted, and such characters could disguise the text.
 pub(super) fn sanitize_text(text: &str) -> String {
     text.replace(
         |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'),
@@ -58,7 +61,7 @@ fn truncate_chars(text: &str, most: usize) -> String {
 }
 
 impl NotificationEnvelope<'_> {
-    /// The requests, in their order. An error is a fault of the secret.
+    /// Builds the HTTP requests to send, in order. An error means that the secret is invalid.
     pub fn build_requests(&self) -> Result<Vec<HttpPost>, String> {
         let url = self.receiver.url.as_deref();
         let post = |url: &str, content_type: &str, body: Value| {
@@ -113,7 +116,7 @@ impl NotificationEnvelope<'_> {
         Some(one)
     }
 
-    /// The screen of the console that an operator needs first.
+    /// Returns a link to the most relevant console page, or `None` if no console is configured.
     fn link(&self) -> Option<String> {
         let screen = match (self.notification.kind, self.only_service()) {
             (AlertKind::Approval, _) => "approvals".to_owned(),
@@ -124,8 +127,9 @@ impl NotificationEnvelope<'_> {
         Some(format!("{}/#/{screen}", self.setting.console_url.as_ref()?.trim_end_matches('/')))
     }
 
-    /// PagerDuty does not page twice for one key, and Alertmanager's labels never change. So each severity
-    /// of an alert is an alert of its own there. These go on, and those end.
+    /// Returns the severities that are active and those that end with this notification. Each
+    /// severity is a separate alert at the receiver, because PagerDuty does not page twice for one
+    /// key and Alertmanager's labels cannot change.
     fn severities(&self) -> (Vec<AlertSeverity>, Vec<AlertSeverity>) {
         let it = self.notification;
         let takes = |severity: &AlertSeverity| {
@@ -178,7 +182,8 @@ impl NotificationEnvelope<'_> {
         event
     }
 
-    /// Each line of the secret is a key, so that a key can be replaced without a gap.
+    /// Adds the Standard Webhooks signature headers. Each line of the secret is a key, so that keys
+    /// can be rotated without interruption.
     fn signed(&self, mut post: HttpPost) -> Result<HttpPost, String> {
         let (id, seconds) = (self.notification.id(), self.setting.now.0 / 1_000);
         let content = format!("{id}.{seconds}.{}", post.body);
@@ -283,7 +288,8 @@ impl NotificationEnvelope<'_> {
             if let Some(link) = self.link() {
                 alert["generatorURL"] = link.into();
             }
-            // Alertmanager shows the newest annotations, also in the first page of an alert that lingers.
+            // Keep the earlier text, because Alertmanager shows the newest annotations even in the
+            // first page for an alert that has already resolved.
             if let Some(before) = self.setting.previous_message.as_ref().filter(|_| has_ended) {
                 let description =
                     Vec::from_iter(before.lines.iter().map(|it| sanitize_text(it))).join("\n");

@@ -1,5 +1,6 @@
-//! Notifications (docs/notifications.md). The leader puts alerts into the log, and a `courier` for each
-//! receiver empties the outbox. No decision waits for a task of this module.
+//! Alert notifications (see docs/notifications.md). The Raft leader writes alerts to a replicated
+//! outbox, and one `courier` task per receiver delivers them. No failover decision waits for these
+//! tasks.
 
 mod courier;
 mod formats;
@@ -23,14 +24,14 @@ use self::courier::NotificationCourier;
 use crate::config::NotificationReceiver;
 use crate::context::NodeContext;
 
-/// Between two looks at the services, or at the outbox.
+/// Interval between scans of the services for alerts, and between polls of the outbox.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Between two questions to the members about their files.
+/// Interval at which the leader queries the members for their receivers and expiring certificates.
 const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(10);
 const MEMBER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl NodeContext {
-    /// Starts the tasks.
+    /// Starts the alerting task, and one delivery task per receiver.
     pub(crate) fn start_notifying(self: &Arc<Self>) {
         self.background_tasks.spawn("alerts", self.clone().lead_alerts_forever());
         for receiver in &self.config.notify.receivers {
@@ -102,7 +103,7 @@ impl NodeContext {
         CoordinatorAlertInfo { receivers, expiring_certificates: self.tls.expiry_warnings() }
     }
 
-    /// The surroundings of an attempt that begins now.
+    /// Collects the context that is needed to format a notification now.
     fn delivery_context(&self, it: &Notification) -> formats::DeliveryContext {
         let state = self.state.read();
         let own = state.notifications().values().filter(|one| one.alert == it.alert);

@@ -1,7 +1,7 @@
-//! One attempt to hand a notification to a receiver.
+//! Makes one attempt to deliver a notification to a receiver.
 //!
-//! Each attempt has a thread of its own. So a hung receiver, resolver or file holds up neither the node's
-//! work nor its stop.
+//! Each attempt runs on its own thread, so a hung receiver, DNS resolver or file system delays
+//! neither the coordinator's work nor its shutdown.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use regent_rpc::post;
 use super::formats::{DeliveryContext, NotificationEnvelope, sanitize_text};
 use crate::config::{NotificationReceiver, ReceiverKind};
 
-/// The time for one request.
+/// Timeout for one HTTP request.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// This much of a receiver's answer is shown.
+/// Maximum length of a receiver's response body in an error message.
 const MAX_SHOWN_CHARS: usize = 200;
-/// A shorter part of a URL is no token.
+/// Parts of the URL or credentials that are shorter than this are not redacted from error messages.
 const MIN_TOKEN_BYTES: usize = 4;
 
-/// A failed attempt.
+/// A failed delivery attempt.
 #[derive(Debug, Default)]
 pub(super) struct DeliveryFailure {
-    /// A sentence without secrets.
+    /// Error message, with secrets redacted.
     pub why: String,
-    /// The receiver objects to the content.
+    /// True if the receiver rejected the request itself, as opposed to being unavailable.
     pub is_refusal: bool,
-    /// The pause that the receiver asks for.
+    /// Delay that the receiver requested with `Retry-After`.
     pub retry_after: Option<Duration>,
 }
 
@@ -37,10 +37,10 @@ impl From<String> for DeliveryFailure {
 }
 
 impl NotificationReceiver {
-    /// Checks the files that the receiver names, and sends nothing.
+    /// Checks the receiver's secret and CA files without sending anything.
     ///
     /// # Errors
-    /// A sentence without secrets.
+    /// Returns a message that contains no secrets.
     pub fn check_files(&self) -> Result<(), String> {
         let (secret, now) = (&self.secret()?, WallMs(0));
         let notification = &Notification::opened(
@@ -101,7 +101,7 @@ impl NotificationReceiver {
             if (200..300).contains(&answer.status) {
                 continue;
             }
-            // Some servers quote the request in their error page.
+            // Redact secrets, because some servers quote the request in their error page.
             let url = post.url.to_string();
             let credentials = post.headers.iter().filter(|(name, _)| *name == "authorization");
             let body = (url.split(['/', '?', '&', '=', ':', '@']).skip(1))

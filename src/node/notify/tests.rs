@@ -1,4 +1,4 @@
-//! The formats of notifications. tests/it/notify.rs has their delivery.
+//! Tests the message formats of notifications. Their delivery is tested in tests/it/notify.rs.
 
 use regent_core::alert::{AlertKind, AlertMessage, AlertSeverity, AlertTransition, Notification};
 use regent_core::time::WallMs;

@@ -1,5 +1,5 @@
-//! How far the routers of all nodes have applied routes. The leader looks at this while an
-//! operation waits for routers.
+//! Collects from all coordinators which route revision each router has applied. The Raft leader
+//! polls this while an operation waits for routers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use regent_rpc::pb::v1;
 
 use crate::context::NodeContext;
 
-/// How long another node may take to list the routers that follow routes there.
+/// Timeout for another coordinator to list its routers.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Between two looks while a switchover stands still for routers.
+/// Poll interval while a switchover is blocked on routers.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Between two looks while nothing stands still: only the end of an operation waits for routers.
+/// Poll interval while only the completion of an operation waits for routers.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The services whose operation waits for routers, and whether it stands still.
+/// Returns the services whose operation waits for routers, each with `true` if it is blocked in the
+/// drain phase.
 fn services_awaiting_routers(state: &ReplicatedState) -> BTreeMap<ServiceName, bool> {
     let waits = |name: &ServiceName| {
         let id = state.roles().get(name)?.operation?;
@@ -37,7 +38,8 @@ fn services_awaiting_routers(state: &ReplicatedState) -> BTreeMap<ServiceName, b
 }
 
 impl NodeContext {
-    /// The routers that follow `service` at every node, and the nodes that do not answer.
+    /// Returns the routers that watch `service` on all coordinators, and the ids of the
+    /// coordinators that did not respond.
     pub async fn list_routers(&self, service: &ServiceName) -> (Vec<v1::Router>, Vec<u64>) {
         let members = self.leadership.status().members.clone();
         let others = members.iter().filter(|(id, _, _)| *id != self.node);
@@ -55,7 +57,7 @@ impl NodeContext {
         (routers, silent_nodes)
     }
 
-    /// `None`: it does not answer.
+    /// Lists one coordinator's routers. The list is `None` if that coordinator does not respond.
     async fn fetch_peer_routers(
         &self,
         node: NodeId,
@@ -72,7 +74,8 @@ impl NodeContext {
         (node, answer.await)
     }
 
-    /// Tells the leader's decider how far the awaited routers are, until the node stops.
+    /// Reports the progress of awaited routers to the leader's decision logic, until the
+    /// coordinator stops.
     pub async fn await_routers_forever(self: Arc<Self>) {
         loop {
             let term = self.leadership.status();

@@ -1,4 +1,5 @@
-//! Tables as they are told to clients of one place: encoded once for all followers from there.
+//! Caches encoded route tables, so that a table is encoded once for all subscribers in the same
+//! zone.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -11,29 +12,29 @@ use regent_core::route::table::Routes;
 use regent_rpc::convert::routing::routes_to_proto;
 use regent_rpc::pb::v1;
 
-/// With fewer audiences than this, the ones without followers are not looked for.
+/// Audiences without subscribers are pruned only once the map has at least this many entries.
 const PRUNE_THRESHOLD: usize = 64;
 
-/// The followers of one service from one place. All of them are told the same.
+/// The subscribers to one service's routes from one zone, who all receive the same bytes.
 pub struct RouteAudience {
     service: ServiceName,
     client: Locality,
     last: Mutex<Option<EncodedTable>>,
 }
 
-/// What the followers were told last.
+/// The most recently encoded route table, and its bytes.
 struct EncodedTable {
     routes: Weak<Routes>,
     bytes: Bytes,
 }
 
-/// The audiences that have followers.
+/// The groups of route subscribers, by service and client zone.
 #[derive(Default)]
 pub struct RouteAudiences(Mutex<HashMap<(ServiceName, Locality), Weak<RouteAudience>>>);
 
 impl RouteAudiences {
-    /// The followers of `service` from `client`. The client's host does not matter: near is the
-    /// same zone.
+    /// Returns the group of subscribers to `service` in the zone of `client`. The client's host is
+    /// ignored, because routes prefer instances only by zone.
     pub fn of(&self, service: ServiceName, client: Locality) -> Arc<RouteAudience> {
         let client = Locality { host: String::new(), ..client };
         let mut all = self.0.lock();
@@ -52,20 +53,20 @@ impl RouteAudiences {
 }
 
 impl RouteAudience {
-    /// What the audience follows.
     pub fn service(&self) -> &ServiceName {
         &self.service
     }
 
-    /// `routes` as a `WatchRoutesResponse` without its stamp; encoded messages may be concatenated, so
-    /// that each stream puts its own stamp in front.
+    /// Encodes `routes` as a `WatchRoutesResponse` without a stamp. Protobuf messages can be
+    /// concatenated, so each stream prepends its own stamp.
     pub fn encoded(&self, routes: &Arc<Routes>) -> Bytes {
         let mut last = self.last.lock();
         let same = |last: &&EncodedTable| std::ptr::eq(last.routes.as_ptr(), Arc::as_ptr(routes));
         if let Some(last) = last.as_ref().filter(same) {
             return last.bytes.clone();
         }
-        // The lock stays held meanwhile: the other followers are about to ask for the same bytes.
+        // Keep the lock while encoding, because the other subscribers are about to request the same
+        // bytes.
         let table = routes_to_proto(routes, &self.client);
         let message = v1::WatchRoutesResponse { stamp: None, routes: Some(table) };
         let bytes = Bytes::from(message.encode_to_vec());

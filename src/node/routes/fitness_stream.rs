@@ -1,4 +1,5 @@
-//! What the leader says of instances, on its way to every node.
+//! Streams each instance's fitness as a route target from the Raft leader to the other
+//! coordinators.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use super::fitness_table::FitnessRow;
 use crate::context::NodeContext;
 use crate::error_status;
 
-/// Rows in one message: some tens of KiB.
+/// Maximum number of rows per message, which is a few tens of KiB.
 const MAX_ROWS: usize = 512;
-/// Between two tries to reach the leader.
+/// Delay between attempts to reach the leader.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-/// Longest wait for the leader to begin.
+/// Timeout for opening the stream to the leader.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn fitness_to_proto((service, instance, fit): FitnessRow) -> InstanceFitness {
@@ -44,7 +45,8 @@ fn fitness_from_proto(row: InstanceFitness) -> Result<FitnessRow, InvalidField> 
     Ok((service_name("service", service)?, instance_name("instance", instance)?, fitness))
 }
 
-/// Serves another node: everything that is said, then what changes, until this node leads no more.
+/// Streams all fitness rows and then their changes to another coordinator, until this one stops
+/// leading.
 pub fn serve(
     context: &Arc<NodeContext>,
 ) -> Result<BoxStream<'static, Result<FitnessResponse, Status>>, Status> {
@@ -72,7 +74,7 @@ pub fn serve(
 }
 
 impl NodeContext {
-    /// Hears what the leader says of instances, until the node stops.
+    /// Receives instance fitness from the current leader, until the coordinator stops.
     pub async fn receive_fitness_forever(self: Arc<Self>) {
         loop {
             if let Err(status) = self.receive_fitness().await {
@@ -110,7 +112,8 @@ impl NodeContext {
             let Some(next) = next else { return Ok(()) };
             let readable = next.rows.into_iter().filter_map(|row| match fitness_from_proto(row) {
                 Ok(row) => Some(row),
-                // The row may come from a newer leader. The other rows must be taken all the same.
+                // The row may come from a leader of a newer release. Skip it, and still apply the
+                // others.
                 Err(invalid) => {
                     tracing::debug!(
                         leader = %leader.node,

@@ -1,4 +1,5 @@
-//! What the leader said last of each instance as a target of routes, in the order of its changes.
+//! Stores the leader's latest assessment of each instance as a route target (its *fitness*).
+//! Changes are numbered, so that other coordinators can fetch them incrementally.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -8,37 +9,38 @@ use regent_core::route::fitness::ReadFitness;
 use regent_core::route::table::FitnessByInstance;
 use tokio::time::Instant;
 
-/// After this long, a node that leads or hears the leader has heard of every instance that reports.
-/// The time is some intervals of an agent's reports.
+/// Time after which a coordinator that leads, or is connected to the leader, knows the fitness of
+/// every reporting instance. It spans several agent report intervals.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// Rows that are kept for instances that are not declared yet.
+/// Maximum number of rows kept for instances that are not yet declared here.
 const MAX_UNDECLARED_ROWS: usize = 1_024;
 
-/// What is said of one instance.
+/// The fitness of one instance as a route target.
 pub type FitnessRow = (ServiceName, InstanceName, ReadFitness);
 
-/// The rows of all services.
+/// The fitness of all instances as route targets, by service.
 #[derive(Debug)]
 pub struct FitnessTable {
     rows: HashMap<ServiceName, FitnessByInstance>,
-    /// The rows by the number of their last change; `places` has the numbers by row.
+    /// Row keys by the sequence number of their last change. `sequence_by_key` is the reverse
+    /// index.
     order: BTreeMap<u64, (ServiceName, InstanceName)>,
     sequence_by_key: HashMap<(ServiceName, InstanceName), u64>,
     last_sequence: u64,
     pub(super) settle_time: Duration,
-    /// When this node began to listen.
+    /// Time at which this coordinator began to receive fitness updates.
     since: Option<Instant>,
-    /// Whether [`Self::settles`] has told that it has listened for long enough.
+    /// True once [`Self::take_just_settled`] has reported the end of the settling time.
     settled: bool,
 }
 
-/// What the leader said of instances that are not declared, as far as this node has applied the
-/// log. This node may be late, and the leader says nothing twice. Only the newest rows are kept.
+/// Fitness rows for instances that are not declared in this coordinator's applied state. The newest
+/// are kept, because this coordinator may be lagging and the leader sends each change only once.
 #[derive(Debug, Default)]
 pub struct UndeclaredFitnessRows(VecDeque<FitnessRow>);
 
 impl UndeclaredFitnessRows {
-    /// The leader said this of an instance that is not declared here.
+    /// Stores a row for an undeclared instance, and evicts the oldest row if the buffer is full.
     pub fn keep(&mut self, row: FitnessRow) {
         self.0.retain(|kept| (&kept.0, &kept.1) != (&row.0, &row.1));
         if self.0.len() == MAX_UNDECLARED_ROWS {
@@ -52,12 +54,12 @@ impl UndeclaredFitnessRows {
         self.0.len()
     }
 
-    /// Services of which something is kept.
+    /// Returns the service of each buffered row.
     pub fn services(&self) -> Vec<ServiceName> {
         self.0.iter().map(|row| row.0.clone()).collect()
     }
 
-    /// Takes out the rows of a service whose instances are declared now.
+    /// Removes and returns the rows of `service` whose instances are now declared.
     pub fn take(
         &mut self,
         service: &ServiceName,
@@ -89,28 +91,29 @@ impl Default for FitnessTable {
 }
 
 impl FitnessTable {
-    /// This node leads, or hears the leader. It listens from the first such moment on.
+    /// Starts the settling time, unless it has already started. Called when this coordinator leads
+    /// or connects to the leader.
     pub fn start_settling(&mut self) {
         self.since.get_or_insert_with(Instant::now);
     }
 
-    /// Whether this node has listened for long enough: an instance that it has not heard of by now
-    /// is silent. Until then reads may be unknown.
+    /// True once updates have been received for long enough that an instance without a row must be
+    /// unresponsive. Until then, read routes may be unknown.
     pub fn is_settled(&self) -> bool {
         self.settled || self.since.is_some_and(|since| since.elapsed() >= self.settle_time)
     }
 
-    /// Whether this node has settled since the last call.
+    /// Returns true once, on the first call after the settling time has passed.
     pub fn take_just_settled(&mut self) -> bool {
         self.is_settled() && !std::mem::replace(&mut self.settled, true)
     }
 
-    /// The rows of one service.
+    /// Returns the fitness of each instance of a service.
     pub fn for_service(&self, service: &ServiceName) -> Option<&FitnessByInstance> {
         self.rows.get(service)
     }
 
-    /// The row of one instance.
+    /// Returns the fitness of one instance.
     pub fn for_instance(
         &self,
         service: &ServiceName,
@@ -119,12 +122,12 @@ impl FitnessTable {
         self.rows.get(service)?.get(instance)
     }
 
-    /// Number of the newest change.
+    /// Returns the sequence number of the newest change.
     pub fn last_sequence(&self) -> u64 {
         self.last_sequence
     }
 
-    /// Takes a row. Returns whether it says something new.
+    /// Stores a row. Returns true if it differs from the stored one.
     pub fn set(&mut self, (service, instance, fitness): FitnessRow) -> bool {
         let rows = self.rows.entry(service.clone()).or_default();
         if rows.get(&instance) == Some(&fitness) {
@@ -140,7 +143,7 @@ impl FitnessTable {
         true
     }
 
-    /// Keeps only what `wanted` wants of a service, and gives back the rest.
+    /// Keeps the service's rows for which `should_keep` is true, and returns the removed rows.
     pub fn retain_instances(
         &mut self,
         service: &ServiceName,
@@ -163,7 +166,8 @@ impl FitnessTable {
         taken
     }
 
-    /// Up to `most` rows that changed after change `after`, and the number to go on from.
+    /// Returns up to `most` rows that changed after sequence number `after`, and the number to
+    /// continue from.
     pub fn changes_since(&self, after: u64, most: usize) -> (Vec<FitnessRow>, u64) {
         let mut at = after;
         let changed = self.order.range(after + 1..).take(most).filter_map(|(number, key)| {
@@ -174,7 +178,7 @@ impl FitnessTable {
         (changed.collect(), at)
     }
 
-    /// Services of which something is known.
+    /// Returns the services that have rows.
     pub fn services(&self) -> Vec<ServiceName> {
         self.rows.keys().cloned().collect()
     }

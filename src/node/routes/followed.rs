@@ -1,4 +1,5 @@
-//! The table of one followed name: a service, or a partition with the two services that are its sites.
+//! Maintains the route table of one watched name: a service, or a partition of an active-active
+//! pair, whose two sites (halves) are services.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +22,16 @@ use super::fitness_table::FitnessTable;
 use super::hub::NewestTable;
 use crate::watch::LeaseLiveness;
 
-/// How long a former primary stays in the table. The checks of a far router, or of a silent host, fail
-/// only after some seconds. A router keeps the sessions of a host that leaves the table before that.
+/// Time for which a former primary stays in the table. A router's health checks may take seconds to
+/// fail, and a router does not close the sessions of a host that leaves the table before then.
 const FORMER_PRIMARY_RETENTION: Duration = Duration::from_secs(15);
 
-/// A table that differs only in its revision is sent after this time, so a role change costs no further
-/// messages. It is shorter than each lease, so a node that loses its peers is not the first to send it.
+/// Delay before sending a table that differs only in its revision, so that a role change causes no
+/// extra messages. It is shorter than any lease, so a coordinator that loses its peers is not the
+/// first to send that revision.
 const REVISION_UPDATE_DELAY: Duration = Duration::from_secs(1);
 
-/// The rows of one service.
+/// The replicated rows from which one service's routes are derived.
 struct RouteInputs {
     service: Arc<DeclaredService>,
     role: Option<Arc<ServiceRole>>,
@@ -37,32 +39,33 @@ struct RouteInputs {
     newest_operation: Option<(Revision, Arc<RoleOperation>)>,
 }
 
-/// The primary that a table would name.
+/// The primary that would receive the write route.
 struct RoutedPrimary {
     service: ServiceName,
     epoch: Epoch,
-    /// The session of its lease; `None`: the lease has expired.
+    /// Session of the primary's lease, or `None` if the lease has expired.
     session: Option<SessionId>,
 }
 
-/// What a table is made from.
+/// The rows from which a route table is built.
 enum RouteTableSource {
     Nothing,
     Service(RouteInputs),
     Partition(Arc<PairRow>, PartitionName, [RouteInputs; 2]),
 }
 
-/// One table, and the channel to its followers.
+/// One route table, with the watch channel to its subscribers.
 pub(super) struct WatchedRouteTable {
     incarnation: Incarnation,
     source: RouteTableSource,
-    /// What was believed of the writer when the table was made.
+    /// The primary, and this coordinator's view of its lease when the table was built.
     believed: Option<(RoutedPrimary, LeaseBelief)>,
-    /// Until when a lease that was never believed live here may still come to be.
+    /// Until this time, a lease that this coordinator has never seen live counts as unknown instead
+    /// of ended.
     pub lease_unknown_until: Option<Instant>,
     /// The former primary, and until when it stays in the table.
     former: Option<(InstanceName, Instant)>,
-    /// Since when followers have the table under an older revision.
+    /// Time since which subscribers have had the current table under an older revision.
     behind_since: Option<Instant>,
     pub sender: watch::Sender<NewestTable>,
     /// When the table last changed.
@@ -78,8 +81,9 @@ impl RouteInputs {
         Some(Self { service: state.services().get(name)?.clone(), role, newest_operation })
     }
 
-    /// The revision of the newest change among the rows. All nodes that have applied that change give the
-    /// same revision, whenever they began to look. Routers compare tables of different nodes by it.
+    /// Returns the revision of the newest change among the rows. It is the same on every
+    /// coordinator that has applied that change, so routers can use it to compare tables from
+    /// different coordinators.
     fn changed_at(&self) -> Revision {
         let role = self.role.as_ref().map(|row| row.changed);
         let newest =
@@ -138,7 +142,7 @@ impl WatchedRouteTable {
         it
     }
 
-    /// Takes the rows as they are in `state`.
+    /// Reloads the source rows from `state`.
     pub fn reload_rows(&mut self, state: &ReplicatedState, name: &ServiceName) {
         let partition = || {
             let (pair, partition) = state.partition_named(name)?;
@@ -153,7 +157,8 @@ impl WatchedRouteTable {
         self.incarnation = state.incarnation();
     }
 
-    /// Follows an entry. A service takes its rows from the changes, and a partition from `state`.
+    /// Updates the source rows after an applied entry. A service takes them from `changes`, and a
+    /// partition from `state`.
     pub fn apply(&mut self, state: &ReplicatedState, name: &ServiceName, changes: &[RowChange]) {
         for change in changes {
             let RouteTableSource::Service(rows) = &mut self.source else {
@@ -174,7 +179,7 @@ impl WatchedRouteTable {
         self.incarnation = state.incarnation();
     }
 
-    /// Whether the table is that of a partition with this site.
+    /// True if this table belongs to a partition of the pair that includes `site`.
     pub fn has_site(&self, site: &ServiceName) -> bool {
         matches!(&self.source, RouteTableSource::Partition(pair, ..) if pair.spec.sites.contains(site))
     }
@@ -192,7 +197,8 @@ impl WatchedRouteTable {
         self.behind_since.is_some_and(|since| since.elapsed() >= REVISION_UPDATE_DELAY)
     }
 
-    /// Makes the table again if belief has changed since it was made, or followers lack its revision.
+    /// Rebuilds the table if the view of the lease has changed, the former primary is due for
+    /// removal, or a newer revision is due to be sent.
     pub fn rebuild_if_stale(
         &mut self,
         name: &ServiceName,
@@ -209,7 +215,7 @@ impl WatchedRouteTable {
         }
     }
 
-    /// Keeps the former primary in the table for a while after its change is over.
+    /// Keeps the former primary in the table for a while after the role change has finished.
     fn keep_former(&mut self, table: &mut Routes) {
         let now = Instant::now();
         if let Some(former) = &table.former {
@@ -222,7 +228,7 @@ impl WatchedRouteTable {
         table.former = table.all.iter().find(|one| Some(&one.instance) == kept).cloned();
     }
 
-    /// Makes the table anew, and tells followers if it says something else.
+    /// Rebuilds the table, and notifies subscribers if it has changed.
     pub fn rebuild(
         &mut self,
         name: &ServiceName,
@@ -278,8 +284,8 @@ impl WatchedRouteTable {
     }
 }
 
-/// Logs where writes go, once for each change. The first table is no change, so a mere question
-/// logs nothing.
+/// Logs each change of the write route. The first table is not a change, so a one-off lookup logs
+/// nothing.
 fn log_write_route_change(before: Option<&Routes>, now: Option<&Routes>) {
     let (Some(before), Some(now)) = (before, now) else { return };
     if before.write == now.write {

@@ -1,4 +1,5 @@
-//! The leader's confirmations of holds, which travel with its answers to read index rounds (protocol.md K9).
+//! The Raft leader's confirmations that a primary in failsafe mode may keep its write route, under
+//! the failsafe write route rule (K9). They are attached to read index responses.
 
 use std::time::Duration;
 
@@ -12,12 +13,15 @@ use regent_rpc::pb::raft;
 
 use crate::agents::ObservationStore;
 
-/// A coordinator asks for confirmations at most this often, however many reads it serves.
+/// Minimum interval between a coordinator's requests for confirmations, however many reads it
+/// serves.
 pub(crate) const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
-/// Client reads share the round, so the leader waits only briefly for its own state to catch up.
+/// Longest wait for the leader's state to reach the read index. It is short because client reads
+/// share the same round.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The holds that this leader confirms, after a quorum has confirmed the read index `index`.
+/// Returns the primaries whose failsafe mode this leader confirms. A quorum must already have
+/// confirmed the read index `index`.
 pub(crate) async fn confirm_failsafe_primaries(
     consensus: &Consensus,
     observations: &ObservationStore,
@@ -36,7 +40,7 @@ pub(crate) async fn confirm_failsafe_primaries(
     if holds.is_empty() || applied >= index {
         return holds;
     }
-    // An entry that is committed and not yet applied here may be a fence.
+    // A committed entry that is not yet applied here may start to fence the primary.
     match consensus.wait_applied(index, APPLY_TIMEOUT).await {
         Ok(()) => check().0,
         Err(_) => Vec::new(),
@@ -52,7 +56,8 @@ pub(crate) fn confirmation_to_proto(hold: FailsafeConfirmation) -> raft::Confirm
     }
 }
 
-/// `None`: the row is invalid, and confirms nothing.
+/// Parses a failsafe confirmation. Returns `None` if it is invalid, in which case it confirms
+/// nothing.
 pub(crate) fn confirmation_from_proto(hold: raft::ConfirmedHold) -> Option<FailsafeConfirmation> {
     let service = service_name("service", &hold.service).ok()?;
     Some(FailsafeConfirmation {

@@ -1,4 +1,6 @@
-//! The tables of the services that are followed on this node.
+//! Holds the route tables of all services that are watched through this coordinator. A table is
+//! rebuilt when the replicated state, an instance's fitness as a route target, or the liveness of
+//! the primary's lease changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,57 +26,59 @@ use super::fitness_table::{FitnessRow, FitnessTable, UndeclaredFitnessRows};
 use super::followed::WatchedRouteTable;
 use crate::watch::LeaseLiveness;
 
-/// How often belief is looked at. A table may name a primary this much longer than belief lasts.
+/// Interval between checks of lease liveness. A table may advertise a primary for this long after
+/// its lease stops counting as live.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
-/// How long it may take until this node first believes a lease live: two renewal intervals at most.
+/// Time allowed for this coordinator to first see a lease as live, which takes at most two renewal
+/// intervals.
 pub const INITIAL_LIVENESS_WAIT: Duration = Duration::from_secs(1);
-/// Followers of all services on one node at most.
+/// Maximum number of route subscribers on one coordinator.
 pub(super) const MAX_ROUTE_SUBSCRIBERS: usize = 65_536;
 
-/// The newest table; `None`: there is no such service.
+/// The newest route table, or `None` if the service does not exist.
 pub type NewestTable = Option<Arc<Routes>>;
 
-/// Tables of followed services.
+/// Builds and publishes the route tables of the watched services.
 pub struct RouteHub {
     lease_liveness: Arc<dyn LeaseLiveness>,
-    /// The followers, grouped by what they are told.
+    /// Subscribers, grouped so that those who receive the same table share its encoding.
     pub audiences: RouteAudiences,
     pub(super) initial_liveness_wait: Duration,
     inner: Mutex<RouteHubState>,
-    /// Notified when a follower joins.
+    /// Notified when a subscriber joins.
     subscriber_joined: Notify,
-    /// Number of the newest change of what the leader says.
+    /// Sequence number of the newest change in instance fitness.
     fitness_sequence: watch::Sender<u64>,
-    /// Told whenever the set of declared services may have changed.
+    /// Signalled whenever the set of declared services may have changed.
     declarations_changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct RouteHubState {
     tables: HashMap<ServiceName, WatchedRouteTable>,
-    /// The followed names that can be those of partitions.
+    /// The watched names that may refer to partitions.
     partitions: BTreeSet<ServiceName>,
     fitness_table: FitnessTable,
     undeclared: UndeclaredFitnessRows,
-    /// While this node leads.
+    /// Per-instance fitness evaluators, used only while this coordinator leads.
     evaluators: HashMap<ServiceName, HashMap<InstanceName, FitnessTracker>>,
     closed: bool,
-    /// Followers of all services: counted by each look at belief, and upwards in between.
+    /// Number of subscribers. Each subscription increments it, and each sweep recounts it.
     subscriber_count: usize,
 }
 
-/// How many followed services have which write route.
+/// Numbers of watched services by the state of their write route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteRouteCounts {
-    /// An instance takes writes.
+    /// Services whose write route points to an instance.
     pub open: u64,
-    /// No instance takes writes.
+    /// Services without a write route.
     pub closed: u64,
-    /// This node cannot say, and does not take back what it said before.
+    /// Services whose primary this coordinator cannot confirm, so routers keep the last route.
     pub held: u64,
 }
 
-/// The service whose routes a change may change.
+/// Returns the service whose routes `change` may affect.
 fn affected_service(change: &RowChange) -> Option<&ServiceName> {
     match change {
         RowChange::Service(name, _)
@@ -85,7 +89,6 @@ fn affected_service(change: &RowChange) -> Option<&ServiceName> {
 }
 
 impl RouteHub {
-    /// A hub without followers.
     pub fn new(lease_liveness: Arc<dyn LeaseLiveness>) -> Self {
         let (inner, subscriber_joined) = (Mutex::default(), Notify::new());
         let fitness_sequence = watch::Sender::new(0);
@@ -102,10 +105,11 @@ impl RouteHub {
         }
     }
 
-    /// Follows the routes of `service`, from those of `state` on.
+    /// Subscribes to the routes of `service`, starting with those in `state`.
     ///
     /// # Errors
-    /// UNAVAILABLE while the node stops, RESOURCE_EXHAUSTED for too many followers.
+    /// Returns UNAVAILABLE while the coordinator stops, and RESOURCE_EXHAUSTED if there are too
+    /// many subscribers.
     pub fn subscribe(
         &self,
         state: &ReplicatedState,
@@ -127,7 +131,7 @@ impl RouteHub {
             inner.partitions.insert(service.clone());
         }
         let RouteHubState { tables, fitness_table, .. } = &mut *inner;
-        // A table that is here is as new as the state, even if its last follower has gone.
+        // An existing table is always current, even if its last subscriber has gone.
         let it = tables.entry(service.clone()).or_insert_with(|| {
             let mut it = WatchedRouteTable::of(state, service);
             it.lease_unknown_until = Some(Instant::now() + self.initial_liveness_wait);
@@ -148,9 +152,8 @@ impl RouteHub {
         it.sender.borrow().clone()
     }
 
-    /// The table of a followed service, with what is believed at this very moment. It is for
-    /// callers that ask again and again and do not wait for changes. `None`: the service is not
-    /// followed, or the node stops.
+    /// Returns a watched service's table after checking lease liveness right now, for callers that
+    /// poll. Returns `None` if the service is not watched or the coordinator is stopping.
     pub fn current(&self, service: &ServiceName) -> Option<NewestTable> {
         let mut inner = self.inner.lock();
         let RouteHubState { tables, fitness_table, .. } = &mut *inner;
@@ -159,12 +162,13 @@ impl RouteHub {
         Some(it.sender.borrow().clone())
     }
 
-    /// Told whenever the set of declared services may have changed.
+    /// Returns a receiver that is signalled whenever the set of declared services may have changed.
     pub fn watch_declarations(&self) -> watch::Receiver<()> {
         self.declarations_changed.subscribe()
     }
 
-    /// An entry was applied; `state` is the state after it, and the clocks have heard of it.
+    /// Updates the tables after an applied entry. `state` and the lease clocks must already include
+    /// the entry.
     pub fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         if applied.changes.contains(&RowChange::Incarnation) {
             return self.installed(state);
@@ -176,12 +180,13 @@ impl RouteHub {
                 self.declarations_changed.send_replace(());
             }
         }
-        // Each table is made once, when the whole entry is in: no follower must see half of it.
+        // Rebuild each table once, after all changes of the entry, so that no subscriber sees half
+        // of an entry.
         let mut names: BTreeSet<_> =
             applied.changes.iter().filter_map(affected_service).cloned().collect();
         let RouteHubState { tables, fitness_table, partitions, .. } = &mut *inner;
         if !state.pairs_touched(&applied.changes).is_empty() {
-            // A name may be followed before its partition is declared, and after that is gone.
+            // A name may be watched before its partition is declared, and after it is deleted.
             names.extend(partitions.iter().cloned());
         }
         for name in &names {
@@ -192,7 +197,7 @@ impl RouteHub {
         }
     }
 
-    /// The whole state was replaced.
+    /// Rebuilds all tables after the whole state was replaced.
     pub fn installed(&self, state: &ReplicatedState) {
         self.declarations_changed.send_replace(());
         let mut inner = self.inner.lock();
@@ -206,8 +211,8 @@ impl RouteHub {
         }
     }
 
-    /// Judges what an agent's report means for routes, on the leader. `head`: where the WAL of the
-    /// primary ended at the primary's last report.
+    /// On the leader, updates an instance's fitness as a route target from its agent's report.
+    /// `head` is the WAL end position that the primary last reported.
     pub fn evaluate_fitness(
         &self,
         (service, instance): (&ServiceName, &InstanceName),
@@ -229,12 +234,13 @@ impl RouteHub {
         }
     }
 
-    /// This node leads, or hears the leader: from now on silence means something.
+    /// Records that this coordinator now receives fitness updates, so that missing ones will soon
+    /// indicate an unresponsive instance.
     pub fn start_settling(&self) {
         self.inner.lock().fitness_table.start_settling();
     }
 
-    /// Takes what the leader, another node, says of instances.
+    /// Applies fitness rows received from the Raft leader.
     pub fn apply_leader_fitness(&self, state: &ReplicatedState, rows: Vec<FitnessRow>) {
         let mut inner = self.inner.lock();
         inner.fitness_table.start_settling();
@@ -243,19 +249,19 @@ impl RouteHub {
         for row in rows {
             let service = row.0.clone();
             if !is_declared(state.services().get(&service).map(AsRef::as_ref), &row.1) {
-                // This node may only be late.
+                // This coordinator may simply not have applied the declaration yet.
                 inner.undeclared.keep(row);
             } else if inner.fitness_table.set(row) {
                 changed.insert(service);
             }
         }
-        // The tables are made when all rows are in: no follower must see only some of the standbys.
+        // Rebuild after all rows are stored, so that no subscriber sees only some of the standbys.
         if !changed.is_empty() {
             self.publish_fitness_change(&mut inner, &changed);
         }
     }
 
-    /// What is said of instances of these services has changed: makes their tables anew.
+    /// Rebuilds the tables of services whose instances' fitness has changed.
     fn publish_fitness_change<'a>(
         &self,
         inner: &mut RouteHubState,
@@ -285,18 +291,19 @@ impl RouteHub {
         self.inner.lock().fitness_table.settle_time = settle;
     }
 
-    /// Up to `most` rows of what was said after change `after`, and the number to go on from.
+    /// Returns up to `most` fitness rows that changed after sequence number `after`, and the number
+    /// to continue from.
     pub fn fitness_changes_since(&self, after: u64, most: usize) -> (Vec<FitnessRow>, u64) {
         self.inner.lock().fitness_table.changes_since(after, most)
     }
 
-    /// Number of the newest change of what is said.
+    /// Subscribes to the sequence number of the newest fitness change.
     pub fn watch_fitness(&self) -> watch::Receiver<u64> {
         self.fitness_sequence.subscribe()
     }
 
-    /// Looks at belief for as long as the node runs, because belief begins and ends by the clock
-    /// alone.
+    /// Checks lease liveness periodically until the coordinator stops, because liveness changes
+    /// with time alone.
     pub async fn sweep_forever(self: Arc<Self>) {
         loop {
             if self.sweep() {
@@ -307,7 +314,8 @@ impl RouteHub {
         }
     }
 
-    /// Looks at belief once. Returns whether any service is followed.
+    /// Checks lease liveness once, and drops tables without subscribers. Returns true if any
+    /// service is still watched.
     pub(super) fn sweep(&self) -> bool {
         let mut inner = self.inner.lock();
         let settles = inner.fitness_table.take_just_settled();
@@ -324,12 +332,12 @@ impl RouteHub {
         !tables.is_empty()
     }
 
-    /// How long ago the table of a followed service last changed.
+    /// Returns the time since a watched service's table last changed.
     pub fn changed_ago(&self, service: &ServiceName) -> Option<Duration> {
         Some(self.inner.lock().tables.get(service)?.changed.elapsed())
     }
 
-    /// How many followed services take writes.
+    /// Counts the watched services by the state of their write route.
     pub fn write_route_counts(&self) -> WriteRouteCounts {
         let mut count = WriteRouteCounts::default();
         for it in self.inner.lock().tables.values() {
@@ -346,7 +354,7 @@ impl RouteHub {
         count
     }
 
-    /// The node stops: every follower is told by the end of its table.
+    /// Closes all subscriptions, because the coordinator is stopping.
     pub fn close(&self) {
         let mut inner = self.inner.lock();
         inner.closed = true;
@@ -359,12 +367,14 @@ fn is_declared(service: Option<&DeclaredService>, instance: &InstanceName) -> bo
 }
 
 impl RouteHubState {
-    /// A service was declared or changed; `None`: it was removed.
+    /// Updates the fitness rows after a service was declared or changed, or removed if `service` is
+    /// `None`.
     fn apply_declaration(&mut self, name: &ServiceName, service: Option<&DeclaredService>) {
         for row in
             self.fitness_table.retain_instances(name, |instance| is_declared(service, instance))
         {
-            // The declaration that lacks the instance may be older than what the leader said of it.
+            // Keep the row, because this declaration may be older than the leader's report on the
+            // instance.
             self.undeclared.keep(row);
         }
         for row in self.undeclared.take(name, |instance| is_declared(service, instance)) {

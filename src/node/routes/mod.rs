@@ -1,15 +1,15 @@
-//! Routes, as this node serves them: derived from what is applied here, from what the leader says
-//! of standbys, and from this node's own belief (C3, S8).
+//! The route tables that this coordinator serves. They combine the applied state, the leader's
+//! reports on standby health, and this coordinator's own view of whether the primary's lease is
+//! live, under the bounded staleness rule (C3) and the route freshness rule (S8).
 //!
 //! ```text
-//! apply (state locked) ──► RouteHub: one table per followed service ──► watch channel ──► streams
-//! leader's judges ─► fitness stream of peers ─┘        └── sweep: belief begins and ends by the clock
+//! apply (state locked) ──► RouteHub: one table per watched service ──► watch channel ──► streams
+//! leader's health checks ─► fitness stream ─┘      └── sweep: lease liveness changes with time
 //! ```
 //!
-//! A table is made when something it is made from changes, so a change costs work for its own
-//! service only. Followers see levels, not events: a slow follower sees the newest table, and
-//! misses nothing that still matters. What a leader said of standbys stays in force when the leader
-//! is gone: reads are fail-static.
+//! A change rebuilds only the table of its own service, and a slow subscriber skips to the newest
+//! table. The last reported standby health stays in force without a leader, so read routes remain
+//! available.
 
 mod awaited;
 pub mod encoded;

@@ -1,4 +1,5 @@
-//! The routers that follow routes on this node, by service, and how far each has applied them.
+//! Tracks the routers that watch routes through this coordinator, and the route revision that each
+//! has applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use regent_rpc::convert::common::epoch_to_proto;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 
-/// The routers of this node.
+/// Registry of the routers connected to this coordinator.
 #[derive(Debug, Default)]
 pub struct RouterRegistry {
     inner: Mutex<RouterRegistryState>,
@@ -27,11 +28,12 @@ struct RouterEntry {
     name: String,
     protocol: &'static str,
     applied: Option<(Epoch, Revision, Instant)>,
-    /// What it refused last of each kind, until it takes one.
+    /// The router's last rejection reason for each resource kind, until it accepts an update of
+    /// that kind.
     refused: BTreeMap<&'static str, String>,
 }
 
-/// One router's stream; it is forgotten when this is dropped.
+/// Registration of one router's stream. Dropping it removes the router from the registry.
 #[derive(Debug)]
 pub struct RouterRegistration {
     routers: Arc<RouterRegistry>,
@@ -39,7 +41,7 @@ pub struct RouterRegistration {
 }
 
 impl RouterRegistry {
-    /// A router follows `service`.
+    /// Registers a router that watches `service`.
     pub fn register(
         self: &Arc<Self>,
         service: &ServiceName,
@@ -56,8 +58,8 @@ impl RouterRegistry {
         RouterRegistration { routers: self.clone(), key }
     }
 
-    /// The router with this certificate and name says what it has applied. Returns whether it
-    /// follows here.
+    /// Records the epoch and revision that a router has applied. Returns false if no router with
+    /// this identity and name is registered here.
     pub fn record_applied(
         &self,
         service: &ServiceName,
@@ -74,7 +76,7 @@ impl RouterRegistry {
         found
     }
 
-    /// The routers of one service.
+    /// Lists the routers of one service.
     pub fn list_for_service(&self, service: &ServiceName, node: u64) -> Vec<v1::Router> {
         let inner = self.inner.lock();
         let rows = inner.rows.range((service.clone(), 0)..=(service.clone(), u64::MAX));
@@ -92,17 +94,17 @@ impl RouterRegistry {
     }
 }
 
-/// How many routers there are.
+/// Numbers of routers that use one protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouterCount {
-    /// Routers that follow by this protocol.
+    /// Total number of routers.
     pub all: u64,
-    /// Those of them that have not applied the newest epoch of their service.
+    /// Number of routers that have not applied the newest epoch of their service.
     pub behind: u64,
 }
 
 impl RouterRegistry {
-    /// How many follow by each protocol; `newest`: the epoch of a service.
+    /// Counts the routers by protocol. `newest` returns the current epoch of a service.
     pub fn count(
         &self,
         newest: impl Fn(&ServiceName) -> Epoch,
@@ -119,7 +121,8 @@ impl RouterRegistry {
 }
 
 impl RouterEntry {
-    /// Keeps the newest only: the word of an older table may come late.
+    /// Keeps only the highest epoch and revision, because the acknowledgement of an older table may
+    /// arrive late.
     fn apply(&mut self, (epoch, revision): (Epoch, Revision)) {
         if self.applied.is_none_or(|(e, r, _)| (e, r) < (epoch, revision)) {
             self.applied = Some((epoch, revision, Instant::now()));
@@ -128,28 +131,28 @@ impl RouterEntry {
 }
 
 impl RouterRegistration {
-    /// The router has applied this.
+    /// Records the epoch and revision that the router has applied.
     pub fn record_applied(&self, applied: (Epoch, Revision)) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             row.apply(applied);
         }
     }
 
-    /// The router gives its name.
+    /// Sets the name that the router has reported.
     pub fn set_name(&self, name: &str) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             name.clone_into(&mut row.name);
         }
     }
 
-    /// It refused what it was sent of this kind.
+    /// Records that the router rejected an update of this resource kind.
     pub fn record_rejected(&self, kind: &'static str, why: String) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             row.refused.insert(kind, why);
         }
     }
 
-    /// It took what it was sent of this kind.
+    /// Records that the router accepted an update of this resource kind.
     pub fn record_accepted(&self, kind: &'static str) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             row.refused.remove(kind);

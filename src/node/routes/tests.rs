@@ -1,4 +1,5 @@
-//! Tables as followers see them, and what the leader says on its way.
+//! Tests the routing tables that subscribers receive, and how the Raft leader's messages about
+//! routes are passed on.
 #![allow(clippy::unwrap_used)]
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `regent.v1.AccessService`: bindings, and questions about rights.
+//! `regent.v1.AccessService`: manages bindings, which limit an identity to certain services and
+//! elections, and checks permissions.
 
 use std::sync::Arc;
 
@@ -17,7 +18,6 @@ use crate::context::NodeContext;
 
 type AccessResult<T = v1::BindingsResponse> = Result<Response<T>, Status>;
 
-/// Serves bindings.
 pub struct AccessHandler(pub Arc<NodeContext>);
 
 impl AccessHandler {

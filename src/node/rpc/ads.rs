@@ -1,5 +1,5 @@
-//! xDS from this node. Every caller that may read services may follow their routes, as with
-//! `RoutingService.Watch`.
+//! Serves this coordinator's routes over xDS (the Aggregated Discovery Service). As with
+//! `RoutingService.Watch`, any caller that may read a service may watch its routes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,16 +20,16 @@ use crate::context::NodeContext;
 use crate::http::metrics::KindLabel;
 use crate::routes::RouterRegistration;
 
-/// Serves the routes of this node.
+/// Supplies this coordinator's routes to the xDS server.
 #[derive(Clone)]
 pub struct AdsSource(pub Arc<NodeContext>);
 
-/// A stream of a router.
+/// State of one xDS client's stream.
 pub struct AdsCaller {
     principal: Principal,
     is_router: bool,
     registrations: Mutex<BTreeMap<ServiceName, RouterRegistration>>,
-    /// The routes of each service outside the caller's binding: there are none.
+    /// A channel that always holds `None`, used for services outside the caller's binding.
     absent: watch::Sender<Option<Arc<Routes>>>,
 }
 
@@ -51,7 +51,8 @@ impl XdsRouteSource for AdsSource {
 
     fn follow(&self, caller: &AdsCaller, service: &ServiceName) -> Result<RoutesReceiver, Status> {
         let resource = AccessTarget::Service(service.as_str());
-        // An error would end the stream, and with it the routes of the caller's own services.
+        // Report the service as absent. An error would end the stream, including the routes of the
+        // caller's own services.
         if self.0.check_binding(&caller.principal, Permission::ServicesRead, resource).is_err() {
             return Ok(caller.absent.subscribe());
         }

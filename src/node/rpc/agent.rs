@@ -1,4 +1,4 @@
-//! `regent.v1.AgentService`: checks the agent that attaches, then leaves the stream to
+//! `regent.v1.AgentService`: authorizes a connecting agent, and then passes its stream to
 //! [`crate::agents`].
 
 use std::sync::Arc;
@@ -24,10 +24,9 @@ use crate::agents::stream::{AgentPeer, AgentStreamContext, CommandProposer, serv
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
-/// A caller that opens a stream and says nothing holds a place for no longer than this.
+/// Time that a new stream may occupy a request slot before it sends its hello message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves agents.
 pub struct AgentHandler(pub Arc<NodeContext>);
 
 struct AgentProposer(Arc<NodeContext>);
@@ -51,7 +50,7 @@ fn is_declared(state: &ReplicatedState, agent: &AgentPeer) -> bool {
 }
 
 impl AgentHandler {
-    /// Reads the first message.
+    /// Reads the stream's hello message, and checks that it matches the agent's certificate.
     async fn read_hello(
         &self,
         agent: &AgentPeer,
@@ -101,7 +100,7 @@ impl AgentService for AgentHandler {
         let mut incoming = request.into_inner();
         let (hello, id) = self.read_hello(&agent, &mut incoming).await?;
         if !is_declared(&self.0.state.read(), &agent) {
-            // This node may be behind.
+            // This coordinator may be lagging, so catch up before refusing the agent.
             self.0.reads.linearizable(caller.until).await?;
             if !is_declared(&self.0.state.read(), &agent) {
                 let name = format!("{}/{}", agent.service, agent.instance);

@@ -1,4 +1,5 @@
-//! The calls of `regent.v1.OperationService` that approvers make.
+//! The `regent.v1.OperationService` calls for approvers: answering an approval request, withdrawing
+//! an approval, and approving a policy change.
 
 use regent_core::authz::Permission;
 use regent_core::command::ApprovalCommand;
@@ -25,7 +26,7 @@ use super::pairs;
 use crate::context::NodeContext;
 
 impl NodeContext {
-    /// Refuses a call while the cluster is below [`REGIONS_LEVEL`].
+    /// Refuses a call while the cluster's feature level is below [`REGIONS_LEVEL`].
     pub(crate) fn require_regions_level(&self) -> Result<(), Status> {
         match self.state.read().cluster().feature_level {
             REGIONS_LEVEL.. => Ok(()),
@@ -47,7 +48,8 @@ impl OperationHandler {
         let (service, approval) =
             (name.clone(), Revision(require_positive("approval", request.approval)?));
         self.0.reads.linearizable(until).await?;
-        // Below that level each yes stands in for the proof, if the question lacks it.
+        // Below the regions feature level, every approval also replaces a missing proof that the
+        // old primary is fenced.
         let yes = if request.unproven_fence { VoteChoice::YesUnproven } else { VoteChoice::Yes };
         let say = if request.granted { yes } else { VoteChoice::No };
         let command = match (self.vote_command(&name, approval, say, &reason)?, request.granted) {
@@ -94,8 +96,9 @@ impl OperationHandler {
         self.approval_response(&name, approval, &reply, until).await
     }
 
-    /// The command for a vote of any kind. `None`: the cluster is below that level, and the request belongs
-    /// to a role change or a takeover.
+    /// Builds the command for an approver's vote. Returns `None` if the cluster is below
+    /// `APPROVALS_LEVEL` and the request belongs to a role change or a takeover, which then need an
+    /// older command.
     fn vote_command(
         &self,
         name: &ServiceName,

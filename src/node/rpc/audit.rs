@@ -1,4 +1,4 @@
-//! `regent.v1.AuditService`: the audit chain, from this node's history.
+//! `regent.v1.AuditService`: serves the audit log from this coordinator's local copy.
 
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use tonic::{Request, Response, Status};
 
 use crate::context::NodeContext;
 
-/// Serves the audit chain.
 pub struct AuditHandler(pub Arc<NodeContext>);
 
 #[regent_boxed::boxed]

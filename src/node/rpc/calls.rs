@@ -1,8 +1,8 @@
-//! In front of the services for clients: gives each call its request id, counts how it was
-//! answered, and logs what was refused or failed, once, with the id that the caller sees too.
+//! Middleware for client-facing services. It assigns each call a request id, counts its outcome,
+//! and logs a refusal or failure once, with the id that the caller also sees.
 //!
-//! Calls among nodes do not pass here: they are many, and belong to the calls of clients that cause
-//! them. A stream is counted when it begins; how it ended is its own service's business.
+//! Calls between coordinators bypass it, because they are numerous and result from client calls. A
+//! stream is counted when it starts.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -22,7 +22,7 @@ use crate::http::Metrics;
 use crate::http::metrics::CallOutcomeLabel;
 use crate::telemetry::request::{CallFrequency, REQUEST_ID, RequestId, span, with_request_id_sync};
 
-/// A service whose calls are counted, named and, when they fail, logged.
+/// Wraps a gRPC service to give its calls request ids, count them, and log failures.
 #[derive(Clone)]
 pub struct InstrumentedService<S> {
     inner: S,
@@ -31,7 +31,7 @@ pub struct InstrumentedService<S> {
 }
 
 impl<S> InstrumentedService<S> {
-    /// In front of `inner`, whose calls come at `pace`.
+    /// Wraps `inner`. `call_rate` specifies whether its calls are frequent or rare, for tracing.
     pub fn of(inner: S, call_rate: CallFrequency, metrics: Arc<Metrics>) -> Self {
         Self { inner, call_rate, metrics }
     }
@@ -57,7 +57,7 @@ where
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let id = RequestId::from_headers(request.headers());
         let span = span(self.call_rate, &id, &request);
-        // Shares the request's own bytes.
+        // This clone shares the request's buffer.
         let method = request.uri().path_and_query().cloned();
         // Inside the span, because some services begin their work before they are polled.
         let inner = span.in_scope(|| self.inner.call(request)).instrument(span.clone());
@@ -65,19 +65,19 @@ where
     }
 }
 
-/// A call under way: counted once, by its answer, or as abandoned when it is dropped before.
+/// Counts a call exactly once: by its response, or as abandoned if it is dropped first.
 pub struct CallCounter {
     metrics: Arc<Metrics>,
     answered: bool,
 }
 
 impl CallCounter {
-    /// A call has begun.
+    /// Starts tracking a call.
     pub fn begin(metrics: &Arc<Metrics>) -> Self {
         Self { metrics: metrics.clone(), answered: false }
     }
 
-    /// It was answered with `code`.
+    /// Counts the call under the outcome for `code`.
     pub fn record_response(&mut self, code: Code) {
         self.answered = true;
         self.metrics.requests.inc(code.into());
@@ -92,12 +92,12 @@ impl Drop for CallCounter {
     }
 }
 
-/// Logs what became of a call that did not go well. What happens to every caller while the cluster
-/// elects, or is the caller's own doing, is not worth a line each unless asked for.
+/// Logs a failed or refused call. Errors that every caller gets during an election, or that the
+/// caller caused, are logged only at debug level.
 pub fn log_failure(id: &RequestId, method: &str, status: &Status) {
     let (code, why) = (status.code(), status.message());
     match code {
-        // tonic says so when a caller goes away between its headers and its message.
+        // tonic reports this when a caller disconnects between its headers and its message.
         Code::Internal if why == "Missing request message." => {
             tracing::debug!(%id, method, "a client disconnected before it sent its request");
         }
@@ -111,7 +111,7 @@ pub fn log_failure(id: &RequestId, method: &str, status: &Status) {
     }
 }
 
-/// One call under way.
+/// The response future of one instrumented call.
 pub struct InstrumentedCall<F> {
     inner: Instrumented<F>,
     id: RequestId,
@@ -129,7 +129,7 @@ where
         let Self { inner, id, .. } = &mut *self;
         let polled = with_request_id_sync(id, || Pin::new(inner).poll(cx));
         let Ok(mut response) = ready!(polled);
-        // A call that failed has its status in the head; one that went well has it behind the body.
+        // A failed call has its status in the headers. A successful one has it in the trailers.
         let failed = Status::from_header_map(response.headers()).filter(|s| s.code() != Code::Ok);
         self.counted.record_response(failed.as_ref().map_or(Code::Ok, Status::code));
         if let Some(status) = &failed {

@@ -1,4 +1,4 @@
-//! `regent.v1.ClusterService`: status, members, backup.
+//! `regent.v1.ClusterService`: cluster status, membership changes, timing and backups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,6 @@ use tonic::{Request, Response, Status};
 use crate::context::NodeContext;
 use crate::members::MEMBERSHIP_READINESS_KEY;
 
-/// Serves the cluster's own matters.
 pub struct ClusterHandler(pub Arc<NodeContext>);
 
 fn duration_ms(duration: Duration) -> u64 {
@@ -101,7 +100,8 @@ impl ClusterHandler {
     }
 }
 
-/// Whether only the nodes can tell of a peer's certificate: nodes and agents do it themselves.
+/// True if only coordinators can warn about this peer's expiring certificate. Coordinators and
+/// agents report their own.
 fn needs_peer_expiry_warning(spiffe: &str) -> bool {
     let role = spiffe.strip_prefix("spiffe://").and_then(|rest| rest.split('/').nth(1));
     !matches!(role, Some("node" | "agent"))
@@ -111,8 +111,8 @@ fn needs_peer_expiry_warning(spiffe: &str) -> bool {
 impl ClusterService for ClusterHandler {
     type BackupStream = BoxStream<'static, Result<BackupChunk, Status>>;
 
-    /// Answered from this node alone, whatever the state of the cluster: it is what people ask when
-    /// there is no leader. The stamp's age says what it is worth.
+    /// Responds from local state only, so that it works without a leader. The age in the stamp
+    /// shows how stale the response may be.
     async fn status(
         &self,
         request: Request<StatusRequest>,
@@ -244,7 +244,7 @@ impl ClusterService for ClusterHandler {
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         let caller = self.0.admit(&request, Permission::Backup, "cluster")?;
-        // Recorded first: the backup then holds its own record.
+        // Write the audit record first, so that the backup includes it.
         self.0
             .audit_action(
                 &caller.principal,
@@ -257,7 +257,8 @@ impl ClusterService for ClusterHandler {
         self.0.reads.linearizable(caller.until).await?;
         let context = self.0.clone();
         let encoded = regent_tasks::spawn_blocking(move || {
-            // A clone of the maps is short; encoding them is not, and must not hold up `apply`.
+            // Cloning the state is fast. Encoding is slow, so it must not hold the lock and delay
+            // `apply`.
             let state = context.state.read().clone();
             let stamp = context.stamp(&state, 0);
             (stamp, state.cluster().name.clone(), Bytes::from(state.encode_snapshot()))

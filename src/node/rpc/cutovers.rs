@@ -1,4 +1,5 @@
-//! `regent.v1.CutoverService`: restores and major upgrades of a whole service.
+//! `regent.v1.CutoverService`: cutovers, which replace the data of a whole service for a restore or
+//! a major upgrade.
 
 use std::sync::Arc;
 
@@ -22,7 +23,6 @@ use crate::context::NodeContext;
 
 type CutoverResult = Result<Response<v1::CutoverResponse>, Status>;
 
-/// Serves cutovers.
 pub struct CutoverHandler(pub Arc<NodeContext>);
 
 impl CutoverHandler {
@@ -35,7 +35,8 @@ impl CutoverHandler {
         Ok(Response::new(v1::CutoverResponse { stamp: Some(self.0.stamp(&state, 0)), cutover }))
     }
 
-    /// A cutover replaces the data of a delayed standby too, so that standby has no earlier moment (R7).
+    /// Refuses to restore from a delayed standby to a time before the last cutover, which replaced
+    /// that standby's data too. See the exact recovery target rule (R7).
     fn check_delayed_restore_target(
         &self,
         service: &ServiceName,
@@ -106,7 +107,7 @@ impl CutoverService for CutoverHandler {
         let request = request.into_inner();
         let service = service_name("service", &request.service)?;
         let (goal, depth) = goal_from_proto(&service, &request, self.0.clock.wall())?;
-        // A restore mends an incident, so no freeze holds it back.
+        // A restore repairs an incident, so a change freeze does not block it.
         let freeze = self
             .0
             .state

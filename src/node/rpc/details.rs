@@ -1,7 +1,7 @@
-//! In front of all services: details of refused calls in the form that the caller reads.
+//! Middleware that converts error details into the format that the caller understands.
 //!
-//! Handlers know one form. Callers that expect gRPC's get it here, in the head of an answer or behind the
-//! last message of a stream.
+//! Handlers produce only Regent's own format. For callers that expect the standard gRPC format,
+//! this layer converts the details in the response headers or trailers.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -20,7 +20,7 @@ use tower::{Layer, Service};
 
 const DETAILS_HEADER: &str = "grpc-status-details-bin";
 
-/// Puts a [`Translator`] in front of the routes.
+/// Wraps the gRPC services in a [`ErrorDetailsTranslator`].
 #[derive(Clone, Copy, Debug)]
 pub struct DetailsLayer;
 
@@ -31,7 +31,8 @@ impl<S> Layer<S> for DetailsLayer {
     }
 }
 
-/// Translates what `S` answers.
+/// Converts the error details in the responses of `S` to the standard gRPC format, if the caller
+/// expects it.
 #[derive(Clone, Debug)]
 pub struct ErrorDetailsTranslator<S>(S);
 
@@ -78,12 +79,13 @@ fn translate(headers: &mut HeaderMap) {
     });
     match value {
         Some(value) => headers.insert(DETAILS_HEADER, value),
-        // Better none than some that end the call with another code.
+        // Drop details that cannot be converted, because the client could misread them as another
+        // status code.
         None => headers.remove(DETAILS_HEADER),
     };
 }
 
-/// The body of an answer, whose last frame may hold a status.
+/// A response body that converts the error details in its trailers.
 struct TranslatedBody(Body);
 
 impl HttpBody for TranslatedBody {

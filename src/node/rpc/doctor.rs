@@ -1,4 +1,5 @@
-//! `ListFindings`. Forecasts run on copies and outside the runtime's workers, so no failover waits for them.
+//! Implements `ListFindings`, which checks services for weaknesses by simulating failures. The
+//! simulations run on copies of the state and on blocking threads, so they never delay a failover.
 
 use std::sync::Arc;
 
@@ -14,16 +15,17 @@ use tonic::{Request, Status};
 use super::operation::{OperationHandler, parse_service_filter};
 use crate::context::NodeContext;
 
-/// The services of one page. Each takes a forecast for each of its instances, zones and regions.
+/// Number of services per page. Each needs one simulation for each of its instances, zones and
+/// regions.
 const SERVICES_PER_PAGE: usize = 50;
 
-/// What a node keeps between two calls.
+/// State that a coordinator keeps between `ListFindings` calls and failover forecasts.
 #[derive(Default)]
 pub struct DoctorState {
-    /// Lock it after the state and the facts.
+    /// Lock this after the state and the observations.
     pub(crate) baselines: parking_lot::Mutex<Baselines>,
     pub(super) next_failovers: super::next_failover::ForecastCache,
-    /// Each page copies the state, so one is computed at a time.
+    /// Ensures that one page is computed at a time, because each page copies the state.
     page_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -62,7 +64,7 @@ fn compute_findings_page(
         ));
     }
     let (voters, state) = (context.placed_voters(), context.state.read().clone());
-    // The clock is read first, or a slow copy would make the reports look old.
+    // Read the clock first, or a slow copy would make the reports appear old.
     let (skew, now, wall) = (context.comparison.skew(), context.clock.now(), context.clock.wall());
     let facts = context.observations.facts().clone();
     if let Some(name) = service.filter(|name| !state.services().contains_key(*name)) {

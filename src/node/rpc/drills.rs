@@ -1,4 +1,4 @@
-//! `regent.v1.DrillService`: forecasts, drills, and recovery figures.
+//! `regent.v1.DrillService`: failure simulations, failover drills and recovery statistics.
 
 use std::sync::Arc;
 
@@ -29,7 +29,6 @@ use crate::error_status::RETRY_AFTER;
 
 type DrillResult<T> = Result<Response<T>, Status>;
 
-/// Serves drills.
 pub struct DrillHandler {
     context: Arc<NodeContext>,
     /// Each simulation copies the state, so one runs at a time.
@@ -37,7 +36,6 @@ pub struct DrillHandler {
 }
 
 impl DrillHandler {
-    /// A handler of this node.
     pub fn new(context: Arc<NodeContext>) -> Self {
         Self { context, simulation: Arc::default() }
     }
@@ -152,7 +150,7 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::BeginDrillRequest>,
     ) -> DrillResult<v1::DrillResponse> {
-        // This one right covers each step, and the way home.
+        // This single permission covers every step of the drill, including the switch back.
         let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let plan = Box::new(plan_from_proto(

@@ -1,4 +1,5 @@
-//! `regent.v1.ElectionService`: sessions, elections, values.
+//! `regent.v1.ElectionService`: sessions and leader elections for client applications, and the
+//! values that their leaders publish.
 
 use std::sync::Arc;
 
@@ -28,7 +29,6 @@ use crate::context::NodeContext;
 use crate::watch::election_view;
 use crate::watch::serve::WatchCall as _;
 
-/// Serves elections.
 pub struct ElectionHandler(pub Arc<NodeContext>);
 
 #[regent_boxed::boxed]
@@ -172,7 +172,8 @@ impl ElectionService for ElectionHandler {
         Ok(Response::new(ListElectionsResponse { stamp, elections, more }))
     }
 
-    /// Only reached around [`super::watches`]; the same, decoded.
+    /// Fallback for calls that bypass [`super::watches`], which normally serves this method
+    /// pre-encoded. It returns the same messages, decoded.
     async fn observe(
         &self,
         request: Request<ObserveRequest>,
@@ -206,7 +207,8 @@ impl ElectionService for ElectionHandler {
     }
 }
 
-/// A reply that does not belong to its command: a bug of ours, never the caller's.
+/// Logs a reply that does not match its command, which is always a bug in Regent, and returns an
+/// INTERNAL status.
 pub fn unexpected_reply(reply: &Reply) -> Status {
     let whole = format!("{reply:?}");
     let kind = whole.split([' ', '(']).next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! The calls that only predict: `Simulate`, `PreviewRoleChange` and `CheckShutdown`. They work on copies, so
-//! that no lock is held while they compute.
+//! The read-only prediction calls `Simulate`, `PreviewRoleChange` and `CheckShutdown`. They work on
+//! copies of the state, so that no lock is held while they compute.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::context::NodeContext;
 
-/// Services of one call of `Simulate`. Each takes up to some milliseconds.
+/// Maximum number of services per `Simulate` call. Each takes up to a few milliseconds.
 const FORECASTS_PER_PAGE: usize = 100;
 /// An answer lists at most this many hosts, services or instances beside its verdicts.
 const MAX_LISTED_NAMES: usize = 10;
@@ -42,7 +42,7 @@ impl NodeContext {
     }
 }
 
-/// The service of this name, or all for an empty one.
+/// Returns the spec of the named service, or of all services if `name` is empty.
 pub(super) fn select_services<'s>(
     state: &'s ReplicatedState,
     name: &str,
@@ -71,8 +71,8 @@ pub(super) fn simulate(
                 let what = format!("no instance matches {name}");
                 return Err(InvalidField::new("faults", what, "see `regent services show`").into());
             }
-            // The request means the whole host of an instance, with the coordinators and other services on
-            // it.
+            // Losing an instance here means losing its whole host, including the coordinators and
+            // other services on it.
             let ForecastEvent::Kill(instance) = &event else {
                 events.push(event);
                 continue;
@@ -172,7 +172,8 @@ pub(super) fn check_shutdown(
     })
 }
 
-/// A misspelt name must not pass as a host on which nothing runs.
+/// Resolves a host on which an instance or coordinator is declared. Any other name is an error, so
+/// that a misspelt host is not reported as safe to shut down.
 fn known_host(
     place: Locality,
     specs: &[&ServiceSpec],

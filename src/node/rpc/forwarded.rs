@@ -1,4 +1,4 @@
-//! The leader's end of a follower's stream of forwarded entries.
+//! The Raft leader's side of the stream over which a follower forwards proposals.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,11 @@ use crate::admission::PeerStreamPermit;
 use crate::context::NodeContext;
 use crate::telemetry::request::{RequestId, forwarded_span};
 
-/// Entries of one follower that are under way at most.
+/// Maximum number of pending proposals per follower.
 const MAX_PENDING_PROPOSALS: usize = 8_192;
 
-/// Proposes what `from` sends; the answers end when it stops sending and all is answered.
+/// Proposes the entries that `from` sends. The response stream ends once the follower stops sending
+/// and every entry has a reply.
 pub fn serve(
     context: &Arc<NodeContext>,
     mut from: PeerStreamPermit,
@@ -51,7 +52,8 @@ pub fn serve(
 async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer {
     let Call { id, ttl_ms, request: entry, .. } = call;
     let ttl = Duration::from_millis(ttl_ms.into()).min(MAX_DEADLINE);
-    // The sender has checked it; a damaged one must not get into the log all the same.
+    // The sender has validated the entry, but check again so that a damaged one cannot enter the
+    // Raft log.
     let outcome = if entry.len() > MAX_ENTRY_BYTES || CommandEntry::decode(&entry).is_err() {
         tracing::error!(
             %from,

@@ -1,9 +1,9 @@
-//! In front of all services: what a caller may make this node hold before a request is complete.
+//! Middleware that limits how much memory a caller can occupy with incomplete requests.
 //!
-//! tonic reads the whole body of a unary call before it calls the handler, so a handler's check of rights
-//! comes too late. Here the body of a caller without the right ends after a few KiB: enough to record what
-//! it was after, nothing to fill a memory with. For all others the messages that are not complete yet are
-//! counted, by connection and by certificate.
+//! tonic reads the whole body of a unary call before the handler can check permissions. This layer
+//! therefore cuts off an unauthorized caller's body after a few KiB, which is enough to audit the
+//! attempt. For other callers, it limits the bytes of incomplete messages per connection and per
+//! certificate.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -29,17 +29,19 @@ use super::permissions::required_permission;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
-/// Flag and length in front of each message of gRPC.
+/// Size of the flag and length prefix of a gRPC message.
 const MESSAGE_PREFIX_BYTES: usize = 5;
-/// Messages up to this size are not counted: a stream of HTTP/2 has buffers of about that size anyway.
+/// Messages up to this size are not counted, because an HTTP/2 stream has buffers of about that
+/// size anyway.
 const SMALL_MESSAGE_BYTES: usize = 4 * 1024;
-/// How long a caller without the right may take for the little that is read of its request.
+/// Time that an unauthorized caller gets to send the part of its request that is read.
 const UNAUTHORIZED_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Largest requests that one connection, and one certificate, may have under way.
+/// Number of maximum-size requests that one connection may have incomplete at a time. The next
+/// constant is the same limit per certificate.
 const MAX_LARGE_REQUESTS_PER_CONNECTION: usize = 4;
 const MAX_LARGE_REQUESTS_PER_CERTIFICATE: usize = 16;
 
-/// Puts a [`Gate`] in front of the routes.
+/// Wraps the gRPC services in a [`BodyLimitService`].
 #[derive(Clone)]
 pub struct BodyLimitLayer {
     context: Arc<NodeContext>,
@@ -47,7 +49,7 @@ pub struct BodyLimitLayer {
 }
 
 impl BodyLimitLayer {
-    /// For all connections of one port.
+    /// Creates the layer, whose limits are shared by all connections of one port.
     pub fn new(context: Arc<NodeContext>) -> Self {
         let held = RequestMemoryBudget::new(context.config.limits.max_request_bytes as usize);
         Self { context, budget: Arc::new(held) }
@@ -61,7 +63,7 @@ impl<S> Layer<S> for BodyLimitLayer {
     }
 }
 
-/// Bounds the bodies of requests on their way to `S`.
+/// Limits the size of request bodies before they reach `S`.
 #[derive(Clone)]
 pub struct BodyLimitService<S> {
     inner: S,
@@ -84,7 +86,8 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for BodyLimit
         }
         let peer = request.extensions().get::<PeerIdentity>();
         let role = peer.and_then(|peer| peer.principal.as_ref().ok()).map(|known| known.role);
-        // Entries and snapshots are large, and a node is trusted with more than memory.
+        // Coordinators are exempt, because their entries and snapshots are large and they are fully
+        // trusted anyway.
         if role == Some(AccessRole::Node) {
             return self.inner.call(request);
         }
@@ -108,7 +111,7 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for BodyLimit
     }
 }
 
-/// A caller without the right: what is still read of its request.
+/// Limits how much of an unauthorized caller's request is read, and for how long.
 struct UnauthorizedRequest {
     context: Arc<NodeContext>,
     peer: Option<PeerIdentity>,
@@ -118,7 +121,7 @@ struct UnauthorizedRequest {
 }
 
 impl UnauthorizedRequest {
-    /// Records the attempt, whose resource stays unknown, and says no.
+    /// Records the refusal without a resource name, and returns the error for the caller.
     fn refuse(&self) -> Status {
         let mut request = tonic::Request::new(());
         if let Some(peer) = &self.peer {
@@ -131,11 +134,11 @@ impl UnauthorizedRequest {
     }
 }
 
-/// The body of a request, which ends with an error where it would hold too much.
+/// A request body that fails when it exceeds the caller's limits.
 struct LimitedRequestBody {
     inner: Body,
     refused: Option<UnauthorizedRequest>,
-    /// A request without an identity has none: it is refused.
+    /// `None` for a request without an identity, which is refused anyway.
     reservation: Option<MemoryReservation>,
     meter: MessageFramer,
 }
@@ -180,18 +183,18 @@ impl HttpBody for LimitedRequestBody {
     }
 }
 
-/// Finds the messages in the bytes of a body.
+/// Finds the boundaries of gRPC messages in the bytes of a body.
 #[derive(Default)]
 struct MessageFramer {
     head: [u8; MESSAGE_PREFIX_BYTES],
-    /// Bytes of the head that have come.
+    /// Number of prefix bytes received so far.
     prefix_bytes_read: usize,
-    /// Bytes of the message that have not.
+    /// Number of bytes of the current message that have not yet arrived.
     remaining_bytes: usize,
 }
 
 impl MessageFramer {
-    /// Reads on; calls `begins` with the length of each message that begins.
+    /// Consumes `data`, and calls `begins` with the length of each message that starts in it.
     fn read(
         &mut self,
         mut data: &[u8],
@@ -217,7 +220,7 @@ impl MessageFramer {
     }
 }
 
-/// What messages under way hold, by connection and by certificate.
+/// Bytes reserved for incomplete messages, by connection and by certificate.
 struct RequestMemoryBudget {
     max_request_bytes: usize,
     counts: Mutex<ReservedBytes>,
@@ -235,7 +238,7 @@ impl RequestMemoryBudget {
     }
 }
 
-/// One request's part of it.
+/// The bytes that one request has reserved for its current message.
 struct MemoryReservation {
     budget: Arc<RequestMemoryBudget>,
     connection: SocketAddr,
@@ -249,7 +252,7 @@ impl MemoryReservation {
         Self { budget: held.clone(), connection, certificate, reserved_bytes: 0 }
     }
 
-    /// The next message begins, so the one before has been taken.
+    /// Reserves memory for the next message, and releases the previous message's reservation.
     fn reserve(&mut self, message: usize) -> Result<(), Status> {
         self.release();
         // tonic refuses a message above the limit before it reads any of it.

@@ -1,9 +1,9 @@
-//! The first line of every handler. It checks the caller's identity and right, finds room for the
-//! request, and sets its deadline.
+//! The checks that every handler runs first: authenticate the caller, check its permission, reserve
+//! a request slot, and set the deadline.
 //!
-//! The identity comes from the connection's certificate and from nothing in the request. A refusal
-//! is answered, counted and goes into the audit chain ([`super::calls`] logs it); it never reaches
-//! the code behind it.
+//! The identity comes only from the connection's certificate, never from the request. A refusal is
+//! counted and written to the audit log, and [`super::calls`] logs it. A *binding* limits an
+//! identity to certain services and elections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,24 +24,24 @@ use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 use crate::http::metrics::RefusalLabels;
 
-/// Deadline of a request that names none.
+/// Deadline of a request that specifies none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
-/// Longest deadline a request may name: nothing waits longer for a quorum.
+/// Upper limit for a request's deadline, and so for any wait for a quorum.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
-/// By when a call that came inside a stream must be answered.
+/// Deadline of a call that arrived inside a multiplexed stream.
 #[derive(Clone, Copy, Debug)]
 pub struct CallDeadline(pub Instant);
 
-/// The right that the method needs, as the gate in front of all services knows it; in debug builds alone.
+/// The permission that the middleware expects the method to require. Debug builds compare it with
+/// the handler's check.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredPermission(pub Permission);
 
-/// A request without its message, so that the checks are compiled once for all RPCs.
+/// The metadata and extensions of a request without its message type, so that the checks are
+/// compiled once for all RPCs.
 pub trait RequestHead {
-    /// As [`Request::metadata`].
     fn metadata(&self) -> &MetadataMap;
-    /// As [`Request::extensions`].
     fn extensions(&self) -> &Extensions;
 }
 
@@ -55,24 +55,24 @@ impl<T> RequestHead for Request<T> {
     }
 }
 
-/// The caller of a request, and its deadline. Holds a place among the requests under way.
+/// An admitted caller and its deadline. It occupies a request slot until it is dropped.
 #[derive(Debug)]
 pub struct AdmittedCaller {
     /// The identity in the caller's certificate.
     pub principal: Principal,
-    /// When the answer must be there.
+    /// Deadline for the response.
     pub until: Instant,
     _slot: RequestSlot,
 }
 
-/// Requests under way on one node.
+/// Counts and limits the requests in progress on one coordinator.
 #[derive(Debug)]
 pub struct InflightRequests {
     count: AtomicUsize,
     limit: usize,
 }
 
-/// The place of one request; it is free again when this is dropped.
+/// The slot of one request, which is released on drop.
 #[derive(Debug)]
 struct RequestSlot(Arc<InflightRequests>);
 
@@ -83,12 +83,12 @@ impl Drop for RequestSlot {
 }
 
 impl InflightRequests {
-    /// Room for `most` requests.
+    /// Creates a limit of `limit` concurrent requests.
     pub fn new(limit: usize) -> Self {
         Self { count: AtomicUsize::new(0), limit }
     }
 
-    /// Requests under way.
+    /// Returns the number of requests in progress.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
@@ -153,7 +153,7 @@ impl NodeContext {
         Ok(caller)
     }
 
-    /// Checks the binding of `by`, and records a refusal.
+    /// Checks that the binding of `by` covers `resource`, and records a refusal if it does not.
     ///
     /// # Errors
     /// PERMISSION_DENIED.
@@ -171,7 +171,8 @@ impl NodeContext {
         checked.map_err(|why| self.refuse_outside_binding(by, verb, name, &why))
     }
 
-    /// Records a refusal by a binding, and returns its answer.
+    /// Records that a request was outside the caller's binding, and returns the error for the
+    /// caller.
     pub fn refuse_outside_binding(
         &self,
         by: &Principal,
@@ -185,12 +186,13 @@ impl NodeContext {
         status::rejected(why)
     }
 
-    /// Admits a request by the caller's role alone. The handler or `apply` checks the binding. `resource`
-    /// names the request in the record of a refusal.
+    /// Admits a request by the caller's role alone; the handler or `apply` must check the binding.
+    /// `resource` describes the request in the audit record of a refusal.
     ///
     /// # Errors
-    /// UNAUTHENTICATED without an identity, PERMISSION_DENIED without the right (both recorded),
-    /// RESOURCE_EXHAUSTED when too much is under way, UNAVAILABLE when the node is stopping.
+    /// UNAUTHENTICATED without an identity and PERMISSION_DENIED without the permission (both
+    /// audited), RESOURCE_EXHAUSTED if too many requests are in progress, and UNAVAILABLE if the
+    /// coordinator is stopping or quarantined.
     pub fn admit_role(
         &self,
         request: &dyn RequestHead,
@@ -205,7 +207,7 @@ impl NodeContext {
                 RETRY_AFTER,
             ));
         }
-        // A quarantined node's state may lack what was acknowledged, and no leader takes its
+        // A quarantined coordinator's state may lack acknowledged writes, and no leader accepts its
         // proposals.
         if let Some(why) = self.admission.quarantine_reason() {
             let why = format!("this coordinator is quarantined: {why}");
@@ -222,10 +224,10 @@ impl NodeContext {
         Ok(AdmittedCaller { principal, until, _slot: place })
     }
 
-    /// The principal that calls, if it may do `verb`.
+    /// Returns the caller's principal if its role permits `verb`.
     ///
     /// # Errors
-    /// UNAUTHENTICATED or PERMISSION_DENIED; recorded.
+    /// UNAUTHENTICATED or PERMISSION_DENIED. The refusal is recorded in the audit log.
     pub fn authorize(
         &self,
         request: &dyn RequestHead,
@@ -252,7 +254,8 @@ impl NodeContext {
             self.refusals.note(&principal.to_string(), verb, resource, "not allowed");
             let labels = RefusalLabels { role: principal.role.as_str(), verb: verb.as_str() };
             self.metrics.authz_refusals.get_or_create(&labels).inc();
-            // Calls among nodes do not pass the place where clients' refusals are logged.
+            // Log here, because calls between coordinators bypass the middleware that logs
+            // refusals.
             if verb == Permission::Internal {
                 tracing::warn!(who = %principal, "refused a call that only coordinators may make");
             }
@@ -261,11 +264,11 @@ impl NodeContext {
         Ok(principal.clone())
     }
 
-    /// The node that calls, if the caller is a node and its disk did not go back in time.
+    /// Checks that the caller is a coordinator whose disk has not been rolled back.
     ///
     /// # Errors
-    /// UNAUTHENTICATED without an identity, PERMISSION_DENIED for a caller that is no node,
-    /// FAILED_PRECONDITION for a node that [`crate::admission`] refuses.
+    /// UNAUTHENTICATED without an identity, PERMISSION_DENIED for a caller that is not a
+    /// coordinator, and FAILED_PRECONDITION for a coordinator that [`crate::admission`] refuses.
     pub fn authorize_node(&self, request: &dyn RequestHead) -> Result<PeerStreamPermit, Status> {
         let principal = self.authorize(request, Permission::Internal, "raft")?;
         let node = principal
@@ -281,7 +284,7 @@ impl NodeContext {
     }
 }
 
-/// The refusal of a node's start that may not speak for the node (any more).
+/// Builds the error for a coordinator process that is not, or no longer, accepted under its id.
 pub fn disk_rollback_status(why: String) -> Status {
     status::refused(
         "disk_went_back",
@@ -290,7 +293,7 @@ pub fn disk_rollback_status(why: String) -> Status {
     )
 }
 
-/// How long the caller waits: `grpc-timeout`, at most [`MAX_DEADLINE`].
+/// Returns the caller's `grpc-parse_grpc_timeout`, or the default, capped at [`MAX_DEADLINE`].
 pub fn deadline(metadata: &MetadataMap) -> Duration {
     metadata
         .get("grpc-timeout")
@@ -300,7 +303,7 @@ pub fn deadline(metadata: &MetadataMap) -> Duration {
         .min(MAX_DEADLINE)
 }
 
-/// Reads a `grpc-timeout`: up to 8 digits and a unit.
+/// Reads a `grpc-parse_grpc_timeout`: up to 8 digits and a unit.
 fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 {

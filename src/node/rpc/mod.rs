@@ -1,5 +1,6 @@
-//! The gRPC services of a node, one file each. A handler authorizes, converts, proposes or reads,
-//! and answers; it decides nothing.
+//! The coordinator's gRPC services and their middleware. A handler authorizes the caller, converts
+//! the request, proposes a command or reads the state, and responds. Decisions are left to the
+//! state machine.
 
 pub mod access;
 pub mod ads;

@@ -1,4 +1,5 @@
-//! `regent.v1.MoveService`: evacuations and failbacks.
+//! `regent.v1.MoveService`: moves, which evacuate the primaries of many services from a zone or
+//! region, or fail them back.
 
 use std::sync::Arc;
 
@@ -29,14 +30,14 @@ use super::operation::{check_freeze, parse_reason};
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
-/// Votes of one call that are proposed at the same time.
+/// Maximum number of approval votes that one call proposes concurrently.
 const MAX_CONCURRENT_VOTES: usize = 64;
 
 type MoveResult<T> = Result<Response<T>, Status>;
-/// The open question of a service, or why one yes for all does not cover it.
+/// A service with the id of its open approval request, or the reason why a bulk approval does not
+/// cover that request.
 type BulkApprovalItem = (ServiceName, Result<Revision, String>);
 
-/// Serves moves.
 pub struct MoveHandler(pub Arc<NodeContext>);
 
 fn find_move(state: &ReplicatedState, id: u64) -> Result<&MoveRow, Status> {
@@ -47,7 +48,8 @@ fn find_move(state: &ReplicatedState, id: u64) -> Result<&MoveRow, Status> {
 impl MoveHandler {
     fn planning_inputs<'s>(&self, state: &'s ReplicatedState) -> Vec<MovePlanInput<'s>> {
         MovePlanInput::all(state, |service, one, row| {
-            // The leader finds a primary silent before its session ends.
+            // The leader detects an unresponsive primary before its session ends, so an instance
+            // that is being failed over does not count as live.
             let role = state.roles().get(service);
             let asked = role.and_then(|role| announced_failover(state, service, role));
             role.is_some_and(|role| self.0.clocks.has_agent(role, row.session))
@@ -55,7 +57,8 @@ impl MoveHandler {
         })
     }
 
-    /// Only a forced move can override a freeze.
+    /// Checks a move against change freezes, and returns the reason to record. Only a forced move
+    /// can override a freeze.
     fn check_freezes(&self, wish: &MoveRequest, overrides: bool) -> Result<String, Status> {
         let (state, now) = (self.0.state.read(), self.0.clock.wall());
         let steps = plan::remaining_steps(wish, &self.planning_inputs(&state));
@@ -270,7 +273,7 @@ impl MoveService for MoveHandler {
     }
 }
 
-/// A move without its steps, and with its own outcome.
+/// Converts a move to its protobuf form, with its outcome but without its steps.
 fn move_summary(state: &ReplicatedState, id: Revision, row: &MoveRow) -> v1::Move {
     let end = move_outcome(state, id).map(ToString::to_string).unwrap_or_default();
     v1::Move { end, ..move_to_proto(id, row) }

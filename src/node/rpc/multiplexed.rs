@@ -1,7 +1,7 @@
-//! `regent.v1.CallService`: calls of clients that share one stream.
+//! `regent.v1.CallService`: multiplexes many client calls over one stream.
 //!
-//! Each goes through the same handler as a call by itself, with the identity of the stream's
-//! connection; it is named, counted and, when it fails, logged like one.
+//! Each call uses the same handler as a standalone call, with the identity of the stream's
+//! connection. It also gets a request id, and is counted and logged in the same way.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use super::mux;
 use crate::context::NodeContext;
 use crate::telemetry::request::{CallFrequency, RequestId, call_span, with_request_id};
 
-/// Serves streams of calls.
+/// Serves streams of multiplexed calls.
 pub struct CallHandler(pub Arc<NodeContext>);
 
 #[regent_boxed::boxed]
@@ -40,7 +40,7 @@ impl CallService for CallHandler {
         request: Request<Streaming<CallBatch>>,
     ) -> Result<Response<Self::CallsStream>, Status> {
         let handler = Arc::new(ElectionHandler(self.0.clone()));
-        // Without an identity each call is refused, as it would be by itself.
+        // Without an identity, each call is refused just as a standalone call would be.
         let peer = request.extensions().get::<PeerIdentity>().cloned();
         let most = self.0.config.limits.max_streams_per_connection as usize;
         let act = move |call| serve_call(handler.clone(), peer.clone(), call).boxed();

@@ -1,9 +1,9 @@
-//! The answering half of a stream that carries many calls.
+//! The server side of a stream that multiplexes many calls.
 //!
-//! All calls of a stream are under way at once; answers that are ready together leave together. One
-//! task does the work of a stream, whether or not its client reads the answers: each call keeps its
-//! own deadline and gives back its place among the node's requests, and what a client leaves unread
-//! counts as under way, so that nothing more is read of it.
+//! Calls run concurrently, and responses that are ready together are sent in one message. One task
+//! drives the calls even if the client reads nothing, so each call still meets its deadline and
+//! releases its request slot. Unread responses count toward the stream's limit, which applies
+//! backpressure to the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,16 +18,17 @@ use regent_rpc::pb::v1::{Answer, AnswerBatch, Call, CallBatch, Failure};
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 
-/// Answers in one message at most, and the size from which on no more are added.
+/// Maximum number of responses per message. The next constant is the size at which a message is
+/// full.
 const MAX_ANSWERS: usize = 512;
 const MAX_ANSWER_BATCH_BYTES: usize = 128 * 1024;
 
-/// What becomes a call's answer.
+/// Future that produces the response to one call.
 pub type CallFuture = BoxFuture<'static, Answer>;
 
-/// Serves a stream: `act` begins the work of one call, `judge` may end the stream before a message
-/// is looked at. At most `most` calls are under way or answered and unread, give or take one message;
-/// the rest waits in the connection's window.
+/// Serves a stream of calls. `start_call` starts one call, and `authorize` runs before each
+/// incoming message and may end the stream. At most `max_pending` calls, plus one message's worth,
+/// are running or have unread responses; the rest wait in the connection's flow control window.
 pub fn serve<S, J, A>(
     calls: S,
     max_pending: usize,
@@ -39,7 +40,7 @@ where
     J: FnMut() -> Result<(), Status> + Send + 'static,
     A: Fn(Call) -> CallFuture + Send + 'static,
 {
-    // One more for a status that ends the stream.
+    // Reserve one extra slot for a status that ends the stream.
     let (finished, answers) = mpsc::channel(max_pending + MAX_BATCH + 1);
     let read = Arc::new(Notify::new());
     let running = FuturesUnordered::new();
@@ -58,7 +59,7 @@ where
 
 type QueuedResponse = Result<Answer, Status>;
 
-/// The task of one stream.
+/// The task that drives the calls of one stream.
 struct MuxServerTask<S, J, A> {
     calls: S,
     max_pending: usize,
@@ -66,7 +67,7 @@ struct MuxServerTask<S, J, A> {
     start_call: A,
     running: FuturesUnordered<CallFuture>,
     finished: mpsc::Sender<QueuedResponse>,
-    /// Told when the client has taken answers.
+    /// Notified when the client has read responses.
     read: Arc<Notify>,
 }
 
@@ -86,8 +87,8 @@ where
                 batch = self.calls.next(), if open && has_capacity => match batch {
                     Some(Ok(batch)) => {
                         if let Err(status) = self.start_batch(batch) {
-                            // The queue is full only if the client reads nothing. Then it would not
-                            // read this either.
+                            // The queue is full only if the client reads nothing, in which case it
+                            // would not read this status either.
                             let _ = self.finished.try_send(Err(status));
                             return;
                         }
@@ -114,7 +115,7 @@ where
         Ok(())
     }
 
-    /// Hands over an answer and whatever else is ready.
+    /// Queues a response, followed by all others that are ready.
     fn queue_responses(&mut self, first: Answer) {
         let mut next = Some(first);
         while let Some(answer) = next {
@@ -128,11 +129,11 @@ where
     }
 }
 
-/// What the client reads.
+/// The stream of response batches that the client reads.
 struct ResponseBatchStream {
     answers: mpsc::Receiver<QueuedResponse>,
     read: Arc<Notify>,
-    /// The status that ends the stream, once the answers before it are read.
+    /// The status that ends the stream after the preceding responses have been read.
     final_status: Option<Status>,
 }
 
@@ -178,7 +179,8 @@ fn size(answer: &Answer) -> usize {
     }
 }
 
-/// A status as an answer's outcome; `request_id` as the log has it.
+/// Converts a status into a call's failure outcome. `request_id` is the id that appears in the
+/// coordinator's log.
 pub fn failure(status: &Status, request_id: String) -> Outcome {
     Outcome::Failure(Failure {
         code: status.code() as i32,

@@ -1,5 +1,6 @@
-//! The forecast for the loss of a service's primary, for the screens of one service. It runs on a copy of the
-//! state and outside the runtime's workers, so no failover waits for it.
+//! Forecasts what would happen if a service's primary failed now, for the status view of that
+//! service. The forecast runs on a copy of the state and on a blocking thread, so it never delays a
+//! failover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +15,14 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 
-/// Screens poll several times a second, and share one forecast for this long.
+/// Time for which a forecast is cached, because status views poll several times a second.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// A forecast, with its time and the facts of the summary that it is for.
+/// A cached forecast, with its creation time and a fingerprint of the health summary that it was
+/// computed for.
 type CachedForecast = (Instant, String, Option<NextFailover>);
 
-/// The recent forecasts.
+/// Cache of recent failover forecasts, by service.
 #[derive(Default)]
 pub struct ForecastCache(tokio::sync::Mutex<BTreeMap<ServiceName, CachedForecast>>);
 
@@ -56,7 +58,7 @@ impl NodeContext {
 
     fn forecast_next_failover(&self, term: u64, service: &ServiceName) -> Option<NextFailover> {
         let (voters, state) = (self.placed_voters(), self.state.read().clone());
-        // The clock is read first, or a slow copy would make the reports look old.
+        // Read the clock first, or a slow copy would make the reports appear old.
         let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
         let facts = self.observations.facts().copy_for_service(service);
         let view = LeaderView { state: &state, facts: &facts, term: Some(term), skew, now, wall };

@@ -1,4 +1,5 @@
-//! `regent.v1.NotifyService`: open alerts, backlogs, and tests of receivers.
+//! `regent.v1.NotifyService`: lists open alerts and each receiver's backlog, and sends test
+//! notifications.
 
 use std::sync::Arc;
 
@@ -12,10 +13,9 @@ use tonic::{Request, Response, Status};
 use super::operation::OperationHandler;
 use crate::context::NodeContext;
 
-/// The alerts in one answer.
+/// Maximum number of alerts in one response.
 const MAX_LISTED: usize = 500;
 
-/// Serves alerts and receivers.
 pub struct NotifyHandler(pub Arc<NodeContext>);
 
 #[regent_boxed::boxed]

@@ -1,4 +1,5 @@
-//! `regent.v1.OperationService`: roles, what changes them, and why.
+//! `regent.v1.OperationService`: starts, lists and explains switchovers, failovers and maintenance,
+//! and reports the roles and health of services.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -37,10 +38,10 @@ use crate::agents::service_rows::InstructionRows;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
-/// Serves operations.
 pub struct OperationHandler(pub Arc<NodeContext>);
 
-/// Why a person wants it; an audit record without a reason is worth little.
+/// Validates the operator's reason for a change. It must not be empty, because it goes into the
+/// audit log.
 pub(super) fn parse_reason(given: &str) -> Result<Reason, Status> {
     let given = parse_text("reason", given)?;
     if given.trim().is_empty() {
@@ -50,7 +51,8 @@ pub(super) fn parse_reason(given: &str) -> Result<Reason, Status> {
     Ok(given.into())
 }
 
-/// The reason of a person's role change. A freeze refuses the change, or the reason names it as overridden.
+/// Checks a manual role change against a change freeze. Returns the reason to record, which
+/// mentions the freeze if it is overridden, or refuses the change.
 pub(super) fn check_freeze(
     freeze: Option<ActiveFreeze<'_>>,
     overrides: bool,
@@ -67,7 +69,7 @@ pub(super) fn check_freeze(
     }
 }
 
-/// The service named, or all.
+/// Parses a service filter. An empty string gives `None`, which means all services.
 pub(super) fn parse_service_filter(service: &str) -> Result<Option<ServiceName>, Status> {
     match service {
         "" => Ok(None),
@@ -76,7 +78,7 @@ pub(super) fn parse_service_filter(service: &str) -> Result<Option<ServiceName>,
 }
 
 impl OperationHandler {
-    /// The role of a service, as everything acknowledged before left it.
+    /// Returns the role state of a service, after a linearizable read.
     pub(super) async fn read_role(
         &self,
         service: &ServiceName,
@@ -94,7 +96,8 @@ impl OperationHandler {
         Err(status::not_found("service", service.as_str()))
     }
 
-    /// Only the leader has the reports of agents. The read proves that this node still leads.
+    /// Confirms with a linearizable read that this coordinator leads, and returns the Raft term.
+    /// Handlers that need the agents' reports call this, because only the leader has them.
     pub(super) async fn leading_term(&self, until: Instant) -> Result<u64, Status> {
         if self.0.leadership.is_leader() {
             self.0.reads.linearizable(until).await?;
@@ -116,7 +119,8 @@ impl OperationHandler {
         role_to_proto(service, role, newest.map(AsRef::as_ref), live)
     }
 
-    /// The rows of operations after `after` that `wanted` wants, in their order.
+    /// Returns one page of the operations after `after` that the caller may see, optionally for one
+    /// service, and whether more follow.
     fn operations_page(
         state: &ReplicatedState,
         reach: AccessScope<'_>,
@@ -147,7 +151,7 @@ impl OperationHandler {
         Ok(self.0.stamp_at(reply.revision()))
     }
 
-    /// A message of a watch.
+    /// Builds one message of a `WatchOperations` stream.
     fn watch_response(
         context: &NodeContext,
         service: &ServiceName,
@@ -314,7 +318,8 @@ impl OperationService for OperationHandler {
         let caller =
             self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let service = service_name("service", &request.get_ref().service)?;
-        // A new watch must show at least what was acknowledged before it began (S11).
+        // A new watch must include every write acknowledged before it began, under the linearizable
+        // read rule (S11).
         self.0.reads.linearizable(caller.until).await?;
         let mut rows = {
             let state = self.0.state.read();

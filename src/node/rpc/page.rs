@@ -1,14 +1,14 @@
-//! Lists in pages: a page is made while the state is locked against entries, so it takes about a
-//! millisecond at most, and fits a message.
+//! Splits list responses into pages. A page is built while the state is locked, so it is limited to
+//! about a millisecond of work, and to the size of one message.
 
 use prost::Message;
 
-/// Rows of a page at most.
+/// Maximum number of rows per page.
 const MAX_PAGE_ROWS: usize = 1_000;
-/// A page ends at this many bytes, too.
+/// A page also ends once it reaches this size.
 const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// The first rows, and whether there are more.
+/// Returns the first page of `rows`, and whether more rows follow.
 pub fn page<T: Message>(rows: impl Iterator<Item = T>) -> (Vec<T>, bool) {
     let (mut page, mut bytes) = (Vec::new(), 0);
     for row in rows {

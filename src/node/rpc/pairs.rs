@@ -1,4 +1,5 @@
-//! `regent.v1.PartitionService`: pairs of sites, and their partitions.
+//! `regent.v1.PartitionService`: manages active-active pairs, each made of two services called
+//! sites, and the partitions that those sites own.
 
 use std::sync::Arc;
 
@@ -23,10 +24,9 @@ use crate::context::NodeContext;
 
 type PairsResult = Result<Response<v1::PairsResponse>, Status>;
 
-/// Serves pairs.
 pub struct PairHandler(pub Arc<NodeContext>);
 
-/// The entry for a change of a pair.
+/// Builds the Raft command for a change to a pair.
 pub fn command(pair: &ServiceName, change: PairChange) -> StateCommand {
     StateCommand::Pair(pair.clone(), Box::new(change))
 }
@@ -64,7 +64,7 @@ impl PairHandler {
         self.pair_response(&self.0.state.read(), name, &reply)
     }
 
-    /// Applies the entry to a copy of the state.
+    /// Performs a dry run by applying the change to a copy of the state.
     async fn dry_run(
         &self,
         caller: AdmittedCaller,

@@ -1,4 +1,5 @@
-//! `regent.raft.v1.PeerService`: what nodes ask each other beside Raft.
+//! `regent.raft.v1.PeerService`: the calls between coordinators other than Raft's own, such as
+//! forwarded proposals, lease renewals and agent reports.
 
 use std::sync::Arc;
 
@@ -41,10 +42,10 @@ use crate::routes::{fitness_stream, holds};
 use crate::sessions::RenewError;
 use crate::start::{CoordinatorStart, disk_state_from_metadata};
 
-/// Serves the other nodes.
+/// Serves calls from other coordinators.
 pub struct PeerHandler(pub Arc<NodeContext>);
 
-/// A fact of the wire.
+/// Parses an agent report that another coordinator has relayed.
 fn report_from_proto(fact: AgentFact) -> Result<RelayedReport, InvalidField> {
     Ok(RelayedReport {
         service: service_name("service", &fact.service)?,
@@ -62,7 +63,8 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
-        // Not `authorize_node`: the judgement is the answer, not an error.
+        // Do not use `authorize_node` here, because a refusal belongs in the response instead of in
+        // an error.
         let principal =
             self.0.authorize(&request, regent_core::authz::Permission::Internal, "hello")?;
         let from = NodeId(request.get_ref().node);
@@ -201,7 +203,7 @@ impl PeerService for PeerHandler {
         }
         let relayed = facts.into_iter().filter_map(|fact| match report_from_proto(fact) {
             Ok(relayed) => Some(relayed),
-            // Of a newer agent, perhaps; the others must not suffer for it.
+            // The report may come from a newer agent. Skip it, and still accept the others.
             Err(invalid) => {
                 tracing::debug!(
                     %from,

@@ -1,7 +1,8 @@
-//! Notices at once that the process of another node has ended.
+//! Detects quickly that another coordinator's process has ended.
 //!
-//! A node that is killed closes its streams, and its host refuses new connections. A silent host does
-//! neither, and is left to the timers. This only hurries an election or a verdict, and proves nothing.
+//! When a coordinator is killed, its streams close and its host refuses new connections. An
+//! unresponsive host does neither, and is left to the timeouts. This detection only speeds up an
+//! election or a health verdict; safety never depends on it.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
@@ -13,13 +14,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::context::NodeContext;
 
-/// The kernel closes the sockets of a process one by one, so its port may outlast its streams.
+/// Delays before each connection attempt. The kernel closes a process's sockets one by one, so its
+/// port may outlast its streams.
 const PROBE_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(20)];
-/// After this time the timers are as fast.
+/// Time limit for the check. Beyond it, the ordinary timeouts are just as fast.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Lives as long as a stream that another node has opened.
+/// Lives as long as a stream that another coordinator opened. When dropped, it checks whether that
+/// coordinator has ended.
 pub(crate) struct PeerStreamGuard(Weak<NodeContext>, NodeId);
 
 impl PeerStreamGuard {

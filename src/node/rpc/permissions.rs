@@ -1,11 +1,13 @@
-//! Which right each method of the wire needs, so that a caller is judged before its request is read.
+//! Maps each gRPC method to the permission that it requires, so that a caller can be authorized
+//! before its request is read.
 //!
-//! The handler asks for the same right again, with the resource; a test compares both for every method.
+//! The handler checks the same permission again, this time for the specific resource. A test
+//! compares the two for every method.
 
 use regent_core::authz::Permission;
 
-/// The right that `path` (`/package.Service/Method`) needs. `None`: any peer with a certificate may call
-/// it, or there is no such method.
+/// Returns the permission that `path` (`/package.Service/Method`) requires. Returns `None` if any
+/// peer with a TLS certificate may call the method, or if the service is unknown.
 pub fn required_permission(path: &str) -> Option<Permission> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let verb = match service {
@@ -78,7 +80,8 @@ pub fn required_permission(path: &str) -> Option<Permission> {
             _ => Permission::ServicesWrite,
         },
         service if service.starts_with("envoy.service.") => Permission::ServicesRead,
-        // `CallService` judges each call that it carries. Health and reflection are open to all.
+        // `CallService` authorizes each call that it carries. Health checks and reflection are open
+        // to all.
         _ => return None,
     };
     Some(verb)

@@ -1,4 +1,4 @@
-//! `regent.raft.v1.RaftService`: Raft's own calls, from nodes only.
+//! `regent.raft.v1.RaftService`: Raft's own RPCs, which only coordinators may call.
 
 use std::sync::Arc;
 
@@ -20,25 +20,26 @@ use crate::admission::PeerStreamPermit;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
-/// Largest snapshot that is taken in: a million sessions and a full audit window are far below.
+/// Maximum size of an incoming snapshot. A million sessions and a full audit window are far
+/// smaller.
 const MAX_SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
 
-/// Heartbeats of one leader that are under way at most: it sends the next one when the last is
-/// answered or given up.
+/// Maximum number of pending heartbeats from one leader. A leader sends the next one only after the
+/// last has completed or timed out.
 const MAX_HEARTBEATS: usize = 64;
 
-/// Serves Raft.
 pub struct RaftHandler(pub Arc<NodeContext>);
 
 impl RaftHandler {
-    /// An answer that shows which start of this node gave it.
+    /// Wraps `message` in a response whose metadata identifies this coordinator's process
+    /// incarnation.
     fn identified_response<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         self.0.peers.add_identity_headers(response.metadata_mut());
         response
     }
 
-    /// Names the call's sender in the log of a refusal.
+    /// Checks that the sender is an admitted coordinator.
     fn authorize_sender<T>(&self, request: &Request<T>) -> Result<PeerStreamPermit, Status> {
         self.0.authorize_node(request)
     }
@@ -102,8 +103,8 @@ impl RaftService for RaftHandler {
         request: Request<Streaming<RaftAnswer>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
         let sender = self.authorize_sender(&request)?;
-        // A broken stream ends here; the sender opens a new one and goes on where it must. So does
-        // one of a start that may not speak for its node any more, and that one gets no new one.
+        // If the stream breaks, the sender opens a new one and resumes. The stream also ends if the
+        // sending process is no longer admitted, and that process cannot open another.
         let input = request.into_inner().scan(sender, |sender, message| {
             std::future::ready(match sender.revalidate() {
                 Ok(()) => message.ok().map(|message| message.body),

@@ -1,4 +1,4 @@
-//! Lists, shows and aborts operations of any kind.
+//! Implements the RPCs that list, show and abort operations of any kind.
 
 use std::ops::Bound;
 
@@ -22,7 +22,8 @@ use tonic::Status;
 use super::operation::{OperationHandler, parse_reason};
 use super::page::page;
 
-/// A move has no service, so an id is enough for it.
+/// Parses the service name of a request. Returns `None` if the request has only an id, which is
+/// enough for a move because a move belongs to no single service.
 pub(super) fn parse_optional_service(
     service: &str,
     id: u64,
@@ -30,7 +31,7 @@ pub(super) fn parse_optional_service(
     Ok(if service.is_empty() && id > 0 { None } else { Some(service_name("service", service)?) })
 }
 
-/// One page of the records after the key `after`.
+/// Returns one page of the operations after the key `after`, and whether more pages follow.
 pub(super) fn list(
     state: &ReplicatedState,
     reach: AccessScope<'_>,
@@ -40,7 +41,7 @@ pub(super) fn list(
 ) -> (Vec<v1::Operation>, bool) {
     let all = state.all_operations();
     let from = after.max(record_key_range(service).start().clone());
-    // Below feature level 18 few rows know the revision of their end.
+    // Below feature level 18, few records store the revision at which they ended.
     let is_requested = |record: &OperationRecord| {
         let has_ended_since =
             |since| record.stage_revision() > since || record.stage_revision() == Revision(0);
@@ -56,7 +57,7 @@ pub(super) fn list(
     )
 }
 
-/// The operation with this id. 0: the newest one.
+/// Returns the operation with this id, or the newest operation if `id` is 0.
 pub(super) fn show(
     state: &ReplicatedState,
     service: Option<ServiceName>,
@@ -119,7 +120,8 @@ impl OperationHandler {
     }
 }
 
-/// Some handlers take a late abort without a word. An operator must hear that nothing was aborted.
+/// Refuses an abort that can have no effect. Some command handlers silently ignore a late abort,
+/// but the operator must learn that nothing was aborted.
 fn check_abortable(
     state: &ReplicatedState,
     id: Revision,
@@ -145,7 +147,8 @@ fn check_abortable(
     Ok(())
 }
 
-/// A drill that counts its rows, and a hand-over that is assigned, answer an abort with `Unchanged`.
+/// Returns an error if the abort came too late. The state machine replies `Unchanged` for a drill
+/// that is already counting its rows, and for a handover that is already assigned.
 pub(super) fn check_abort_reply(
     command: &StateCommand,
     reply: &Reply,

@@ -1,4 +1,5 @@
-//! From a person's request for a switchover or a failover to its command. A dry run uses the same command.
+//! Turns an operator's switchover or failover request into a command for the Raft log. A dry run
+//! uses the same command.
 
 use std::time::Duration;
 
@@ -22,14 +23,14 @@ use tonic::Status;
 use super::operation::{OperationHandler, check_freeze, parse_reason};
 use crate::context::NodeContext;
 
-/// The verdict of a failover that a person asked for.
+/// The verdict that is recorded for a manual failover.
 const MANUAL_VERDICT: &str = "operator";
-/// A failover waits this long for the leader's check, and then starts without it.
+/// How long a manual failover waits for the Raft leader's check before it starts without the check.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NodeContext {
-    /// Why an operator's failover would only kill a healthy primary. Only the leader has the reports for
-    /// that, so any other coordinator answers `None`.
+    /// Returns the reason why a manual failover would only kill a healthy primary, if it would.
+    /// Only the Raft leader has the necessary agent reports, so other coordinators return `None`.
     pub(super) fn pointless_failover_reason(
         &self,
         service: &ServiceName,
@@ -50,8 +51,11 @@ impl NodeContext {
 }
 
 impl OperationHandler {
-    /// Why the failover that `command` starts must be refused. Without an answer of the leader it is not,
-    /// because an emergency command must not depend on this check. A leader of release 0.3.0 gives none.
+    /// Asks the Raft leader whether the failover that `command` starts must be refused, and returns
+    /// the reason.
+    ///
+    /// Returns `None` if the leader does not answer, because an emergency command must not depend
+    /// on this check. A leader of release 0.3.0 never answers.
     pub(super) async fn failover_refusal(&self, command: &StateCommand) -> Option<String> {
         let (service, to) = match command {
             StateCommand::Role(_, RoleCommand::OpenFence { kind, .. }) if kind.is_planned() => {
@@ -113,7 +117,8 @@ impl OperationHandler {
         Ok(self.with_target_region(command, &request.to, &request.to_region))
     }
 
-    /// With the command comes the operation that it takes over.
+    /// Builds the command for a manual failover. Also returns the id of the running operation that
+    /// the failover takes over, if any.
     pub(super) async fn failover_command(
         &self,
         request: &v1::FailoverRequest,
@@ -126,7 +131,8 @@ impl OperationHandler {
             self.check_freeze_window(&service, request.override_freeze, &reason.to_string())?;
         let to = self.resolve_target(&service, &role, &request.to, &request.to_region)?;
         let verdict = MANUAL_VERDICT.to_owned();
-        // B3b: the candidate's agent cannot report yet, and the request may join an open fence.
+        // Under the last copy recovery rule (B3b), the candidate's agent cannot report yet, and the
+        // request may join a failover that is in progress.
         if self.0.state.read().is_down_to_last_copy(&service) {
             let (kind, seen) =
                 (FenceKind::Failover { verdict, to }, Self::expected_epoch(&role, request.seen));
@@ -183,7 +189,8 @@ impl OperationHandler {
         )
     }
 
-    /// Tells the log that the goal is a region, and not the instance that was chosen there.
+    /// Rewrites `command` to record that the target is a region, and not the instance that was
+    /// chosen in that region.
     fn with_target_region(&self, command: StateCommand, to: &str, region: &str) -> StateCommand {
         let level = self.0.state.read().cluster().feature_level;
         let (is_for_region, region) = (to.is_empty() && !region.is_empty(), region.to_owned());
@@ -214,8 +221,8 @@ impl OperationHandler {
         }
     }
 
-    /// Refuses a failover that cannot change the open role change. The hint must name a command that works:
-    /// a failover cannot be aborted once its primary has stopped.
+    /// Refuses a failover request that cannot alter the role change in progress. The hint must
+    /// suggest a command that works: a failover cannot be aborted once its primary has stopped.
     fn check_running_role_change(
         &self,
         service: &ServiceName,
@@ -259,9 +266,10 @@ impl OperationHandler {
         Err(status::refused("fence_open", why, hint))
     }
 
-    /// The log judges what a candidate of a failover must be, but cannot know whether its agent is connected.
+    /// Refuses a failover target whose agent is not connected. The state machine validates the
+    /// candidate in all other respects, but it cannot see connections.
     fn check_target_connected(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
-        // The log refuses an instance in quarantine, and says why.
+        // The state machine itself refuses a quarantined instance, and gives the reason.
         let row = role.instances.get(to).filter(|row| row.quarantined.is_none());
         if row.is_some_and(|row| !self.0.clocks.has_agent(role, row.session)) {
             let why = format!(
@@ -279,7 +287,8 @@ impl OperationHandler {
         Ok(())
     }
 
-    /// The instance that a request means, by its name or by its region.
+    /// Returns the instance that a request specifies by name or by region, or `None` if it
+    /// specifies neither.
     fn resolve_target(
         &self,
         service: &ServiceName,
@@ -310,7 +319,8 @@ impl OperationHandler {
         }
     }
 
-    /// What a person's role change is refused or begun with: the epoch that must be in force.
+    /// Returns the epoch that must still be current for the role change to start: the request's
+    /// epoch, or else the service's present one.
     fn expected_epoch(role: &ServiceRole, given: Option<v1::Epoch>) -> Epoch {
         given.map_or(role.epoch, epoch_from_proto)
     }

@@ -1,4 +1,5 @@
-//! `regent.v1.TopologyService`: what services are declared.
+//! Implements `regent.v1.TopologyService`, which creates, reads, changes and deletes service
+//! declarations.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -40,15 +41,15 @@ use crate::context::NodeContext;
 use crate::watch::serve::WatchCall as _;
 use crate::watch::service_view_for;
 
-/// How long settings wait until all members of a new cluster can read them.
+/// How long a request waits for a new cluster to reach the feature level that the request needs.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 const FEATURE_LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Serves the topology.
+/// The gRPC handler for `TopologyService`.
 pub struct TopologyHandler(pub Arc<NodeContext>);
 
 impl TopologyHandler {
-    /// The service as it would be after this declaration.
+    /// Returns the service as it would be after this declaration is applied.
     fn preview(
         &self,
         by: &Principal,
@@ -71,7 +72,8 @@ impl TopologyHandler {
         (self.0.stamp(&state, 0), service)
     }
 
-    /// Whether the declaration changes anything, by the checks of its entry.
+    /// Runs the state machine's checks on a declaration without applying it. Returns whether the
+    /// declaration would change anything.
     async fn validate_declaration(
         &self,
         caller: &AdmittedCaller,
@@ -85,15 +87,15 @@ impl TopologyHandler {
         judged.map_err(|why| status::rejected(&why))
     }
 
-    /// Whether agents have to check these settings. A new service has no agents.
+    /// True if the agents must validate these settings first. A new service has no agents to do so.
     fn needs_agent_check(&self, name: &ServiceName, settings: &ServiceSettings) -> bool {
         let state = self.0.state.read();
         let is_known = state.maintenance().get(name).is_some_and(|row| row.settings == *settings);
         !is_known && !settings.is_empty() && state.services().contains_key(name)
     }
 
-    /// Has PostgreSQL check settings that are new, at each instance whose agent is connected. Returns the
-    /// names of these.
+    /// Has PostgreSQL validate new settings on each instance whose agent is connected. Returns the
+    /// names of the instances that did so.
     async fn check_on_instances(
         &self,
         name: &ServiceName,
@@ -118,8 +120,8 @@ impl TopologyHandler {
         Err(refused.into_status(tonic::Code::InvalidArgument, all.join("\n")))
     }
 
-    /// The cluster's feature level. A new cluster rises to its level within a second or two: what needs
-    /// `level` waits for that.
+    /// Waits briefly for the cluster to reach feature level `level`, and returns the actual level.
+    /// A new cluster raises its level within a second or two.
     async fn wait_for_feature_level(&self, level: u32, until: Instant) -> u32 {
         let until = until.min(Instant::now() + FEATURE_LEVEL_TIMEOUT);
         loop {
@@ -131,7 +133,8 @@ impl TopologyHandler {
         }
     }
 
-    /// Settings of a request, if they make sense for the service and every member can read them.
+    /// Converts and validates a request's PostgreSQL settings, and checks that the cluster's
+    /// feature level supports them.
     async fn validated_settings(
         &self,
         spec: &ServiceSpec,
@@ -161,14 +164,14 @@ impl TopologyHandler {
 }
 
 impl NodeContext {
-    /// The valid settings of a request, with the stored secrets in place of its placeholders.
+    /// Validates a request's settings, and replaces their placeholders with the stored secrets.
     pub(super) async fn with_secrets(
         &self,
         spec: &ServiceSpec,
         mut settings: ServiceSettings,
         until: Instant,
     ) -> Result<ServiceSettings, Status> {
-        // This bounds the length of each text that is searched for secrets.
+        // Validating first bounds the length of each string that is searched for secrets.
         reject_if_invalid(settings.validate(spec), "")?;
         if !settings.has_secret_markers() {
             return Ok(settings);
@@ -195,7 +198,8 @@ impl NodeContext {
     }
 }
 
-/// Every problem of a declaration at once, so that people fix it in one go.
+/// Validates a declaration and reports all problems at once, so that the operator can fix them
+/// together.
 fn check_spec(spec: &ServiceSpec, state: &ReplicatedState) -> Result<(), Status> {
     reject_if_invalid(spec.validate(&state.cluster().timing), "spec.")
 }
@@ -229,7 +233,8 @@ impl TopologyService for TopologyHandler {
             StateCommand::Spec(SpecCommand::Put { spec, expect, settings })
         };
         let (name, by, until) = (spec.name.clone(), caller.principal.clone(), caller.until);
-        // Before any answer tells of the stored declaration.
+        // Check the caller's binding before any response can reveal something about the stored
+        // declaration.
         let bound = self.0.state.read().access_scope(&by).check_command(&put(None));
         bound.map_err(|why| {
             self.0.refuse_outside_binding(&by, Permission::ServicesWrite, name.as_str(), &why)
@@ -245,7 +250,8 @@ impl TopologyService for TopologyHandler {
             true => self.validate_declaration(&caller, &spec, settings.as_ref(), expect).await,
             false => Ok(true),
         };
-        // PostgreSQL loads libraries for its check, so no agent sees settings that the log would refuse.
+        // PostgreSQL loads libraries while it checks settings, so agents must not receive settings
+        // that the state machine would refuse.
         let checked_by = match unchecked.filter(|_| judged.is_ok()) {
             Some(settings) => self.check_on_instances(&name, settings).await?,
             None => Vec::new(),
@@ -256,12 +262,14 @@ impl TopologyService for TopologyHandler {
             let (stamp, service) = (Some(stamp), Some(service));
             return Ok(Response::new(ApplyServiceResponse { stamp, changed, service, checked_by }));
         }
-        // A refusal goes through the log too, which records it and answers a repeated request as before.
+        // Even a declaration that will be refused goes through the Raft log, so that the refusal is
+        // recorded and a retry gets the same reply.
         let command = put(settings);
         let reply = self.0.write(caller, request.request, &command).await?;
         let Some(revision) = reply.revision() else { return Err(unexpected_reply(&reply)) };
         let changed = !matches!(reply, Reply::Unchanged { .. });
-        // This node may have forwarded and not applied it yet; the answer shows the row it made.
+        // This coordinator may have forwarded the command and not yet applied it. Wait, so that the
+        // response shows the new row.
         self.0.reads.wait_applied(revision, until).await?;
         let state = self.0.state.read();
         let row = state.services().get(&name);
@@ -325,7 +333,8 @@ impl TopologyService for TopologyHandler {
         Ok(Response::new(DeleteServiceResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
 
-    /// Only reached around [`super::watches`]; the same, decoded.
+    /// Serves the same stream as [`super::watches`], but decoded. Only calls that bypass that
+    /// module reach this method.
     async fn watch_services(
         &self,
         request: Request<WatchServicesRequest>,

@@ -1,4 +1,5 @@
-//! `regent.v1.VerifyService`: comparisons of the copies of a service or a pair.
+//! Implements `regent.v1.VerifyService`, which compares the copies of the data of a service or of
+//! an active-active pair.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::context::NodeContext;
 
 type VerificationResult = Result<Response<v1::VerificationResponse>, Status>;
 
-/// Serves verifications.
+/// The gRPC handler for `VerifyService`.
 pub struct VerifyHandler(pub Arc<NodeContext>);
 
 impl VerifyHandler {

@@ -1,5 +1,5 @@
-//! Watches in front of the generated services: encoded once, served to many (see
-//! [`crate::watch::serve`]).
+//! Handlers for the watch RPCs. They intercept these calls before the generated gRPC services, so
+//! that each change is encoded once for all watchers (see [`crate::watch::serve`]).
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::context::NodeContext;
 use crate::watch::WatchStream;
 use crate::watch::serve::WatchCall;
 
-/// `/regent.v1.ElectionService/Observe`.
+/// The handler for `/regent.v1.ElectionService/Observe`.
 pub struct ObserveCall(pub Arc<NodeContext>);
 
 impl WatchCall for ObserveCall {
@@ -27,10 +27,12 @@ impl WatchCall for ObserveCall {
         let context = self.0.clone();
         async move {
             let ObserveRequest { election, prefix, all, .. } = request.get_ref();
-            // The hub refuses a request that sets more than one of the three.
+            // The watch hub refuses a request that sets more than one of `election`, `prefix` and
+            // `all`.
             let resource = if *all { String::new() } else { format!("{prefix}{election}") };
             let caller = context.admit(&request, Permission::ElectionsRead, &resource)?;
-            // A new watch must show at least what was acknowledged before it began (S11).
+            // By the linearizable read rule (S11), a new watch must show every write that was
+            // acknowledged before it began.
             context.reads.linearizable(caller.until).await?;
             context.watch_hub.observe(&context.state, request.get_ref())
         }
@@ -38,7 +40,7 @@ impl WatchCall for ObserveCall {
     }
 }
 
-/// `/regent.v1.TopologyService/WatchServices`.
+/// The handler for `/regent.v1.TopologyService/WatchServices`.
 pub struct WatchServicesCall(pub Arc<NodeContext>);
 
 impl WatchCall for WatchServicesCall {

@@ -1,4 +1,5 @@
-//! `regent.v1.WindowService`: freezes, times of maintenance, and scheduled switchovers.
+//! Implements `regent.v1.WindowService`, which manages freeze windows, maintenance windows and
+//! scheduled switchovers.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::context::NodeContext;
 
 type WindowsResult = Result<Response<v1::WindowsResponse>, Status>;
 
-/// Serves windows.
+/// The gRPC handler for `WindowService`.
 pub struct WindowHandler(pub Arc<NodeContext>);
 
 impl WindowHandler {

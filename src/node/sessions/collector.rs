@@ -1,10 +1,9 @@
-//! The node's collector: takes renewals from all streams, judges them once per tick, sends one batch
-//! on and brings the outcomes back.
+//! Collects lease renewals from all keep-alive streams of this coordinator, validates them once per
+//! tick, sends them to the Raft leader as a batch, and returns the outcomes.
 //!
-//! Each renewal taken from a stream is answered exactly once, or its stream is gone. A batch that
-//! was certainly not proposed goes back into the queue, where a newer renewal of the same session
-//! replaces it and age ends it (C5); so an election of the leader costs clients a wait, not a
-//! round of resends.
+//! Each renewal is answered exactly once, unless its stream has closed. A batch that was certainly
+//! not proposed is queued again, until newer renewals replace it or the stale renewal rule (C5)
+//! discards it. A Raft election therefore only delays clients, and does not force them to resend.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,58 +30,57 @@ use super::{RenewError, RenewalSink, dedup_renewals, half_tick, superseded_outco
 use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::{KindLabel, Metrics};
 
-/// Batches under way at once. A commit takes a few ticks; beyond this many the leader is not
-/// keeping up, and what waits is better merged than sent.
+/// Maximum number of concurrent batches. A commit takes a few ticks, so more batches mean that the
+/// leader is falling behind, and it is better to merge the waiting renewals.
 const MAX_BATCHES_IN_FLIGHT: usize = 32;
-/// A node that lags behind the leader may not know a session yet. It judges renewals of such a
-/// session by age alone, as if the session had the shortest ttl that can be configured.
+/// The TTL assumed for a session that this coordinator does not know yet because it lags behind the
+/// leader. It is the shortest configurable TTL. Such renewals are checked only for their age.
 const UNKNOWN_SESSION_TTL_MS: u64 = 1_000;
-/// At most this many renewals of unknown sessions are passed on per tick. The others are to be sent
-/// anew. A client that invents ids must not fill the log with them, and a node that has just lost
-/// touch needs no more.
+/// Maximum number of renewals of unknown sessions that are forwarded per tick; clients must resend
+/// the rest. This stops a client that invents session ids from filling the Raft log, and is enough
+/// for a coordinator that lags briefly.
 const MAX_UNKNOWN_SESSION_RENEWALS: usize = 500;
-/// A batch that could not be proposed is tried again after this long.
+/// Delay before retrying a batch that could not be proposed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Bounds of the deadline of one batch: even the most impatient batch deserves a round trip, and
-/// even the most patient one an end.
+/// Minimum and maximum timeout of a batch. The minimum leaves time for one round trip.
 const BATCH_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_millis(50), Duration::from_secs(5));
 
-/// How the keeper paces itself.
+/// Timing settings of the renewal collector.
 #[derive(Clone, Copy, Debug)]
 pub struct CollectorConfig {
-    /// How long renewals are collected before a batch leaves: see [`half_tick`].
+    /// How long renewals are collected before the batch is sent. See [`half_tick`].
     pub window: Duration,
 }
 
 impl CollectorConfig {
-    /// For a cluster with this commit tick.
+    /// Returns the settings for a cluster with the given commit tick.
     pub fn for_commit_tick(commit_tick_ms: u64) -> Self {
         Self { window: half_tick(commit_tick_ms) }
     }
 }
 
-/// Hears of renewals of a session that belongs to another principal.
+/// Callback for an attempt to renew a session that belongs to another principal.
 pub type RefusedRenewalCallback = dyn Fn(&Principal, SessionId) + Send + Sync;
 
-/// What the keeper is built from.
+/// The dependencies of the renewal collector.
 pub struct CollectorDependencies {
-    /// The replicated state, for owners and ttls.
+    /// The replicated state, which provides each session's owner and TTL.
     pub state: Arc<RwLock<ReplicatedState>>,
-    /// Where batches go.
+    /// Delivers batches to the Raft leader.
     pub sink: Arc<dyn RenewalSink>,
-    /// This machine's clocks.
     pub clock: Arc<dyn Clock>,
-    /// Called for each renewal of a session that belongs to another principal; only hands it on.
+    /// Called for each renewal of a session that belongs to another principal. It should only
+    /// forward the event.
     pub on_refused: Arc<RefusedRenewalCallback>,
-    /// This node, its start and the voters; the clock's readings are filled in here.
+    /// Returns the part of a clock probe reply that identifies this coordinator, its process
+    /// incarnation and the voters. The collector adds the clock readings.
     pub clock_reply_template: Arc<dyn Fn() -> v1::NodeClock + Send + Sync>,
-    /// Counters.
     pub metrics: Arc<Metrics>,
 }
 
-/// Collects renewals; clone it freely. The loop ends when the last clone and the last stream are
-/// gone.
+/// A cloneable handle to the task that batches lease renewals. The task ends when the last handle
+/// and the last stream are dropped.
 #[derive(Clone)]
 pub struct RenewalCollector {
     shared: Arc<CollectorState>,
@@ -93,36 +91,38 @@ pub(super) struct CollectorState {
     config: CollectorConfig,
     queue: Mutex<Vec<StreamBatch>>,
     tick: Arc<BatchTimer>,
-    /// The streams of agents, and some that have ended.
+    /// The keep-alive streams of agents. May include streams that have already ended.
     agent_streams: Mutex<Vec<Weak<KeepAliveMailbox>>>,
 }
 
-/// Renewals that came together on one stream.
+/// Renewals that arrived together on one keep-alive stream.
 pub(super) struct StreamBatch {
     pub mailbox: Arc<KeepAliveMailbox>,
     pub received: ClockReading,
     pub renewals: Vec<RenewalWithReport>,
 }
 
-/// One renewal on its way to the leader.
+/// A renewal that is being forwarded to the Raft leader.
 struct InFlightRenewal {
     renewal: Renewal,
     report: Option<Box<HolderReport>>,
     received: ClockReading,
     ttl_ms: u64,
     mailbox_index: usize,
-    /// Renewals of the same start with lower numbers: they are not sent, and answered with this one.
+    /// Lower-numbered renewals from the same client process. They are not sent, and are answered
+    /// together with this renewal.
     superseded: Vec<InFlightRenewal>,
 }
 
 impl InFlightRenewal {
-    /// C5, when a place among the batches under way was found: waiting for it counts too.
+    /// True if the renewal is too old under the stale renewal rule (C5). Checked again just before
+    /// sending, because the wait for a free batch slot counts too.
     fn is_late(&self, now: ClockReading) -> bool {
         gate::is_renewal_too_old(self.received, now, self.ttl_ms)
     }
 }
 
-/// Answers on their way back, by stream.
+/// Replies to renewals, grouped by the stream that they go to.
 struct RepliesByStream {
     mailboxes: Vec<Arc<KeepAliveMailbox>>,
     by_mailbox: Vec<Vec<QueuedRenewalReply>>,
@@ -138,7 +138,7 @@ impl RepliesByStream {
         self.by_mailbox[cell].push(answer);
     }
 
-    /// The outcome of `flight`, and what it means for those it stood for.
+    /// Adds the replies for `flight` and for the renewals that it superseded.
     fn add_outcome(&mut self, flight: &InFlightRenewal, outcome: RenewalOutcome) {
         self.add(flight.mailbox_index, QueuedRenewalReply::outcome(&flight.renewal, outcome));
         for older in &flight.superseded {
@@ -149,7 +149,7 @@ impl RepliesByStream {
         }
     }
 
-    /// `flight` and those it stood for have to be sent anew.
+    /// Adds replies that ask the client to resend `flight` and the renewals that it superseded.
     fn add_resend(&mut self, flight: &InFlightRenewal) {
         for flight in std::iter::once(flight).chain(&flight.superseded) {
             self.add(
@@ -181,8 +181,8 @@ impl RenewalCollector {
         Self { shared }
     }
 
-    /// One client's keep-alive stream. `identity` is what its certificate says. Ends when the
-    /// client has closed its side and everything is answered.
+    /// Serves one client's keep-alive stream. `identity` comes from the client's TLS certificate.
+    /// The stream ends when the client has closed its side and all renewals are answered.
     pub fn handle_stream<S>(&self, identity: Principal, incoming: S) -> KeepAliveStream<S>
     where
         S: Stream<Item = Result<v1::KeepAliveRequest, tonic::Status>> + Unpin,
@@ -191,7 +191,8 @@ impl RenewalCollector {
         KeepAliveStream::new(self.shared.clone(), identity, incoming)
     }
 
-    /// Q6: tells each agent that this node misses another one.
+    /// Warns every connected agent that this coordinator has lost contact with another coordinator,
+    /// as part of the standby session keepalive rule (Q6).
     pub fn warn_agents(&self) {
         self.shared
             .agent_streams
@@ -218,7 +219,7 @@ impl CollectorState {
         agents.push(Arc::downgrade(cell));
     }
 
-    /// Takes renewals from a stream.
+    /// Queues renewals that arrived on a stream.
     pub(super) fn enqueue(
         &self,
         cell: &Arc<KeepAliveMailbox>,
@@ -236,8 +237,9 @@ impl CollectorState {
         self.dependencies.clock.now()
     }
 
-    /// The answer to a probe (C9). Read when it leaves: a client allows for the round trip, not for
-    /// the time that an answer waited here.
+    /// Builds the reply to a clock probe, for the clock skew rule (C9). The clock is read just
+    /// before sending, because the client allows for the round trip but not for time spent in a
+    /// queue here.
     pub(super) fn clock_probe_reply(&self, probe: u64) -> v1::NodeClock {
         let incarnation = self.dependencies.state.read().incarnation().counter;
         let face = (self.dependencies.clock_reply_template)();
@@ -253,8 +255,8 @@ impl CollectorState {
         self.metrics().renewals_waiting.inc_by(i64::try_from(more).unwrap_or(i64::MAX));
     }
 
-    /// Judges everything in the queue. What passes is returned, sorted by session; the rest is
-    /// answered at once.
+    /// Empties the queue and validates each renewal. Returns the valid renewals, sorted by session,
+    /// and answers the others immediately.
     fn validate_queued(&self) -> (Vec<Arc<KeepAliveMailbox>>, Vec<InFlightRenewal>) {
         let batches = std::mem::take(&mut *self.queue.lock());
         let now = self.now();
@@ -341,7 +343,7 @@ impl CollectorState {
         (cells, flights)
     }
 
-    /// Puts back what was certainly not proposed.
+    /// Requeues renewals that were certainly not proposed.
     fn requeue(&self, cells: &[Arc<KeepAliveMailbox>], flights: Vec<InFlightRenewal>) {
         let mut flights: Vec<InFlightRenewal> = flights
             .into_iter()
@@ -373,7 +375,8 @@ impl CollectorState {
         self.queue.lock().append(&mut batches);
     }
 
-    /// How long a batch may take: until the first of its renewals is too old (C5).
+    /// Returns the time until the first renewal of the batch becomes too old under the stale
+    /// renewal rule (C5).
     fn batch_timeout(&self, flights: &[InFlightRenewal]) -> Duration {
         let now = self.now();
         let left = flights.iter().map(|flight| {
@@ -384,7 +387,8 @@ impl CollectorState {
             .clamp(BATCH_TIMEOUT_RANGE.0, BATCH_TIMEOUT_RANGE.1)
     }
 
-    /// Sends one batch and distributes what came of it. Returns whether it must be tried again.
+    /// Sends one batch to the Raft leader and delivers the replies. Returns true if the batch was
+    /// requeued for a retry.
     async fn send_batch(
         &self,
         cells: Vec<Arc<KeepAliveMailbox>>,
@@ -448,7 +452,8 @@ impl CollectorState {
     }
 }
 
-/// The tick. It holds the keeper weakly while it waits, so that dropping the last handle ends it.
+/// Runs the batching loop. It holds only a weak reference while it waits, so that dropping the last
+/// handle ends the loop.
 async fn run(collector: Weak<CollectorState>) {
     let under_way = Arc::new(Semaphore::new(MAX_BATCHES_IN_FLIGHT));
     let timing = |it: Arc<CollectorState>| {
@@ -477,7 +482,8 @@ async fn run(collector: Weak<CollectorState>) {
     }
 }
 
-/// Splits into pieces that fit one entry each; mostly there is one.
+/// Splits renewals into chunks that each fit into one Raft log entry. Usually there is only one
+/// chunk.
 fn chunks(mut flights: Vec<InFlightRenewal>) -> Vec<Vec<InFlightRenewal>> {
     let mut pieces = Vec::with_capacity(1 + flights.len() / MAX_RENEWALS_PER_ENTRY);
     while flights.len() > MAX_RENEWALS_PER_ENTRY {

@@ -1,7 +1,8 @@
-//! On the leader: the renewals that all nodes sent within half a tick become one log entry.
+//! Runs on the Raft leader, and merges the lease renewals that all coordinators sent within half a
+//! commit tick into one log entry.
 //!
-//! It keeps nothing that matters: if the leader changes, each waiting batch fails as not proposed
-//! or unknown, and the nodes that hold the clients' streams deal with it.
+//! The merger has no state that must survive. If the leader changes, each waiting batch fails, and
+//! the coordinator that serves the clients' streams handles the failure.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -18,15 +19,14 @@ use super::{RenewError, dedup_renewals, superseded_outcome};
 use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
 
-/// Renewals waiting to be merged: ten full entries. Beyond that the log does not keep up, and
-/// refusing lets the nodes merge what they hold.
+/// Maximum number of renewals waiting to be merged: ten full entries. Beyond that the Raft log is
+/// falling behind, and refusing a batch lets its sender merge it with newer renewals.
 const MAX_WAITING: usize = 10 * MAX_RENEWALS_PER_ENTRY;
-/// Entries under way at once.
 const MAX_ENTRIES_IN_FLIGHT: usize = 16;
 
-/// Proposes entries of renewals on this node.
+/// Proposes Raft log entries that contain lease renewals, on this coordinator.
 pub trait EntryProposer: Send + Sync + 'static {
-    /// One outcome per renewal, in order, once the entry is applied.
+    /// Returns one outcome per renewal, in order, once the entry is applied.
     fn propose_renewals(
         &self,
         renewals: Vec<RenewalWithReport>,
@@ -42,7 +42,7 @@ struct WaitingBatch {
     reply_sender: oneshot::Sender<BatchOutcomes>,
 }
 
-/// Merges batches; clone it freely.
+/// A cloneable handle to the task that merges renewal batches on the Raft leader.
 #[derive(Clone)]
 pub struct RenewalMerger {
     shared: Arc<MergerState>,
@@ -57,7 +57,8 @@ struct MergerState {
 }
 
 impl RenewalMerger {
-    /// Starts the loop on the current tokio runtime; `window` as [`super::half_tick`] says.
+    /// Starts the merge loop on the current tokio runtime. `window` should come from
+    /// [`super::half_tick`].
     pub fn start(
         window: Duration,
         proposer: Arc<dyn EntryProposer>,
@@ -71,11 +72,12 @@ impl RenewalMerger {
         Self { shared }
     }
 
-    /// One node's batch; answered in order once committed and applied.
+    /// Submits one coordinator's batch. Returns the outcomes in order once they are committed and
+    /// applied.
     ///
     /// # Errors
-    /// [`RenewError::NotProposed`] when too much waits or `deadline` passed before it was proposed,
-    /// and whatever the proposer says.
+    /// [`RenewError::NotProposed`] if too many renewals are waiting or `deadline` passed before the
+    /// proposal. Errors of the proposer are passed on.
     pub async fn submit(
         &self,
         renewals: Vec<RenewalWithReport>,
@@ -126,14 +128,14 @@ async fn run(merger: Weak<MergerState>) {
     }
 }
 
-/// Where a renewal came from: which place of which batch.
+/// The origin of a renewal: the index of its batch, and its index within that batch.
 type BatchPosition = (usize, usize);
 
 /// One renewal to be committed.
 struct MergedRenewal {
     renewal: RenewalWithReport,
     origin: BatchPosition,
-    /// Where the renewals came from that it stands for.
+    /// The origins of the renewals that this renewal superseded.
     superseded: Vec<BatchPosition>,
 }
 
@@ -149,7 +151,8 @@ impl MergerState {
         let now = Instant::now();
         let (waiting, late): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.deadline > now);
         for late in late {
-            // Too old to extend anything (C5): not worth a place in the log.
+            // By the stale renewal rule (C5) these renewals can no longer extend a lease, so they
+            // are not proposed.
             let _ = late.reply_sender.send(Err(RenewError::NotProposed(
                 "the lease renewal waited too long in the queue, so it was not submitted".into(),
             )));
@@ -205,13 +208,14 @@ impl MergerState {
             }
         }
         for ((w, outcomes), failed) in waiting.into_iter().zip(outcomes).zip(failed) {
-            // The other side may have given up. Then it does not need the outcomes.
+            // The caller may have timed out, and then no longer needs the outcomes.
             let _ = w.reply_sender.send(failed.map_or(Ok(outcomes), Err));
         }
     }
 }
 
-/// A batch that was spread over entries of which one failed is as uncertain as its worst part.
+/// Records an error for a batch that may span several entries. `Unknown` takes precedence, because
+/// part of the batch may then be in the Raft log.
 fn keep_worst_error(have: &mut Option<RenewError>, new: &RenewError) {
     if !matches!(have, Some(RenewError::Unknown(_))) {
         *have = Some(new.clone());

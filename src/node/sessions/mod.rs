@@ -1,16 +1,18 @@
-//! Keep-alive streams and the batching of renewals.
+//! Serves keep-alive streams, and batches their lease renewals into Raft log entries.
 //!
 //! ```text
-//! client ══ KeepAlive ══► stream inbox ─┐  half a commit tick     ┌─ half a commit tick
-//! client ══ KeepAlive ══► stream inbox ─┼──► Keeper ──► RenewalSink ──► (leader) Merger ──► one entry
-//! client ══ KeepAlive ══► stream inbox ─┘    C5, owner            │  renewals of all nodes
-//!        ◄═══ answers, only once the entry is committed ══════════┘
+//! client ══ KeepAlive ══► stream inbox ─┐    half a commit tick                   half a commit tick
+//! client ══ KeepAlive ══► stream inbox ─┼──► RenewalCollector ──► RenewalSink ──► RenewalMerger ──► one entry
+//! client ══ KeepAlive ══► stream inbox ─┘    (checks age, owner)                  (on the Raft leader)
+//!        ◄═══ replies, only once the entry is committed ══════════════════════════┘
 //! ```
 //!
-//! A hundred thousand sessions renew here every few seconds, so nothing is done per renewal that
-//! can be done per batch: no task, no await, no allocation of its own. Nothing here may answer
-//! "extended" before the renewal is committed (C4), or extend a session by a renewal that waited
-//! too long (C5). Nothing here may tick while there are no renewals.
+//! Up to 100,000 sessions renew every few seconds, so tasks, awaits and allocations are per batch
+//! and not per renewal, and no timer runs while there are no renewals.
+//!
+//! A renewal is acknowledged only after it is committed, as the logged lease expiry rule (C4)
+//! requires. A renewal that was queued for too long extends nothing, by the stale renewal rule
+//! (C5).
 
 pub mod collector;
 pub mod merger;
@@ -29,23 +31,25 @@ pub use collector::{CollectorConfig, CollectorDependencies, RenewalCollector};
 pub use merger::{EntryProposer, RenewalMerger};
 pub use stream::KeepAliveStream;
 
-/// Why a batch of renewals has no outcomes.
+/// The reason why a batch of lease renewals produced no outcomes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RenewError {
-    /// Certainly not in the log: no leader, no quorum, refused for overload, unreachable before it
-    /// was sent. The batch is tried again until C5 ends its usefulness.
+    /// The batch is certainly not in the Raft log: there was no leader or quorum, or the leader was
+    /// overloaded or unreachable. The batch is retried until the stale renewal rule (C5) discards
+    /// it.
     #[error("not submitted to the Raft log: {0}")]
     NotProposed(String),
-    /// It may be in the log. Clients are told to send anew.
+    /// The batch may or may not be in the Raft log. Clients are asked to resend their renewals.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
 }
 
-/// Takes a node's batch to the leader: to the local [`Merger`] if this node leads, else by
-/// `PeerService.Renew`.
+/// Delivers a coordinator's batch of renewals to the Raft leader: to the local [`RenewalMerger`] if
+/// this coordinator is the leader, and otherwise through `PeerService.Renew`.
 pub trait RenewalSink: Send + Sync + 'static {
-    /// One outcome per renewal, in the same order, once they are committed and applied. Must come
-    /// back by `deadline`, after which the renewals are too old to extend anything (C5).
+    /// Returns one outcome per renewal, in order, once the renewals are committed and applied. Must
+    /// return within `deadline`, after which the stale renewal rule (C5) forbids them to extend a
+    /// lease.
     fn renew_batch(
         &self,
         renewals: Vec<RenewalWithReport>,
@@ -53,21 +57,22 @@ pub trait RenewalSink: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>>;
 }
 
-/// What the keeper and the merger agree on: how a commit tick is shared between them, so that a
-/// renewal waits one tick in all (C6 counts one).
+/// Returns the batching window of both the collector and the merger. Each gets half a commit tick,
+/// because the lease timing budget (C6) allows one tick in total.
 pub fn half_tick(commit_tick_ms: u64) -> Duration {
     Duration::from_micros(commit_tick_ms.saturating_mul(1000) / 2).max(Duration::from_millis(1))
 }
 
-/// Sorts by session and lane of the client's start; of several renewals of one start only the one
-/// with the highest number is worth committing. Calls `supersede` with each of the others and the
-/// one that stands for it.
+/// Sorts renewals by session and nonce (which identifies a client process), and keeps only the
+/// highest-numbered renewal of each process. Calls `supersede` with each dropped renewal and the
+/// renewal that replaces it.
 ///
-/// A superseded renewal must share the fate of the one that stands for it ([`fate_of_older`]). An
-/// earlier answer would acknowledge a renewal that is not committed (C4).
+/// A superseded renewal must be answered together with its replacement (see
+/// [`superseded_outcome`]). An earlier reply would acknowledge an uncommitted renewal, and break
+/// the logged lease expiry rule (C4).
 ///
-/// Renewals of different nonces are all kept: a stale start with a high number must not push out
-/// the living one; `apply` tells them apart.
+/// Renewals with different nonces are all kept, so that a stale process with a high number cannot
+/// displace the live one. The state machine tells them apart.
 fn dedup_renewals<T>(
     mut items: Vec<T>,
     renewal: impl Fn(&T) -> &Renewal,
@@ -88,8 +93,9 @@ fn dedup_renewals<T>(
     items
 }
 
-/// What a committed entry said of a renewal, for the older ones that it stood for: a holder takes
-/// [`RenewalOutcome::NumberStale`] as proof that the number it names was applied.
+/// Derives the outcome of a superseded renewal from the outcome of the committed renewal that
+/// replaced it. A lease holder treats [`RenewalOutcome::NumberStale`] as proof that the number in
+/// it was applied.
 fn superseded_outcome(newest: RenewalOutcome) -> RenewalOutcome {
     match newest {
         RenewalOutcome::Extended { number, .. } => RenewalOutcome::NumberStale { have: number },

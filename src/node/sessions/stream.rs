@@ -1,8 +1,9 @@
-//! One keep-alive stream: what came in goes to the keeper, what the keeper answers goes out.
+//! Serves one keep-alive stream: passes incoming renewals to the renewal collector, and sends the
+//! collector's replies back.
 //!
-//! The stream is polled by the task that writes the response, so reading, judging pressure and
-//! writing share one task and none is spawned. A client that does not read its answers is not read
-//! either once [`MAX_PENDING`] renewals are unanswered: its backlog stays in its own socket.
+//! The task that writes the gRPC response also reads the requests, so no task is spawned. Once
+//! [`MAX_PENDING`] renewals are unanswered, reading stops, so the backlog of a client that ignores
+//! its replies stays in its own socket.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -27,14 +28,15 @@ use super::collector::CollectorState;
 use super::tick::RenewalUrgency;
 use crate::http::metrics::KindLabel;
 
-/// Unanswered renewals of one stream: two ticks of a client with 100,000 sessions, and then some.
+/// Maximum number of unanswered renewals per stream. This is more than two ticks' worth for a
+/// client with 100,000 sessions.
 const MAX_PENDING: usize = 50_000;
-/// Renewals in one answer: about 60 KiB.
+/// Maximum number of renewal replies in one response message, which is about 60 KiB.
 const MAX_REPLIES_PER_MESSAGE: usize = 4_096;
-/// Messages read before others get their turn.
+/// Maximum number of messages to read before yielding to other tasks.
 const MAX_READS_PER_POLL: usize = 32;
 
-/// One answer, still small.
+/// The reply to one renewal, in compact form before its conversion to protobuf.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuedRenewalReply {
     pub session: SessionId,
@@ -51,7 +53,7 @@ impl QueuedRenewalReply {
         Self::new(renewal, RenewalReply::Outcome(outcome))
     }
 
-    /// For the metric's label.
+    /// Returns the index of this reply's metric label in `REPLY_LABELS`.
     fn label_index(&self) -> usize {
         match self.answer {
             RenewalReply::Outcome(RenewalOutcome::Extended { .. }) => 0,
@@ -66,7 +68,7 @@ impl QueuedRenewalReply {
 const REPLY_LABELS: [&str; 5] =
     ["extended", "session_gone", "nonce_stale", "number_stale", "resend"];
 
-/// What the keeper and a stream share.
+/// The state that one keep-alive stream shares with the renewal collector.
 pub(super) struct KeepAliveMailbox {
     owner: Principal,
     inner: Mutex<KeepAliveMailboxState>,
@@ -77,20 +79,21 @@ pub(super) struct KeepAliveMailbox {
 struct KeepAliveMailboxState {
     answers: Vec<QueuedRenewalReply>,
     pending: usize,
-    /// The newest question for this node's clock; 0: none is open.
+    /// Id of the newest unanswered clock probe, or 0 if there is none.
     probe: u64,
-    /// The client is to be told that this node misses another one.
+    /// True if the client must be warned that this coordinator has lost contact with another
+    /// coordinator.
     warning_pending: bool,
     closed: bool,
     gates: HashMap<SessionId, RenewalGate>,
 }
 
-/// The gates of a stream, locked.
+/// Locked access to a stream's per-session filters for stale renewals.
 pub(super) struct RenewalGatesGuard<'a>(MutexGuard<'a, KeepAliveMailboxState>);
 
 impl RenewalGatesGuard<'_> {
-    /// C5's judgement. Only sessions that exist and belong to this stream's client get here, so a
-    /// client cannot make the table grow beyond its sessions.
+    /// Applies the stale renewal rule (C5) to one renewal. Only existing sessions that belong to
+    /// this stream's client get here, so a client cannot grow the table beyond its own sessions.
     pub(super) fn check_renewal(
         &mut self,
         renewal: &Renewal,
@@ -122,7 +125,7 @@ impl KeepAliveMailbox {
         self.waker.wake();
     }
 
-    /// Hands answers to the stream, which sends them when it is polled.
+    /// Queues replies, which the stream sends when it is next polled.
     pub(super) fn queue_replies(&self, answers: Vec<QueuedRenewalReply>) {
         {
             let mut inner = self.inner.lock();
@@ -156,7 +159,8 @@ impl<S> KeepAliveStream<S> {
         Self { collector, mailbox, incoming, ended: false }
     }
 
-    /// Takes up to [`MAX_ANSWERS`] answers; only now do they count as sent (C5).
+    /// Builds the next response from up to [`MAX_REPLIES_PER_MESSAGE`] queued replies. For the
+    /// stale renewal rule (C5), they count as sent only from now.
     fn next_response(&self) -> Option<v1::KeepAliveResponse> {
         let mut inner = self.mailbox.inner.lock();
         let (probe, warns) =
@@ -192,7 +196,7 @@ impl<S> KeepAliveStream<S> {
         }
     }
 
-    /// Takes one message.
+    /// Handles one request from the client: records its clock probe and queues its renewals.
     fn handle_request(&self, message: &v1::KeepAliveRequest) -> Result<(), tonic::Status> {
         let renewals = renewals_from_proto(message)?;
         if message.probe != 0 {
@@ -235,7 +239,7 @@ where
     type Item = Result<v1::KeepAliveResponse, tonic::Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // Before anything is looked at, so that an answer that comes meanwhile wakes this task.
+        // Register the waker first, so that a reply that arrives during this poll wakes the task.
         self.mailbox.waker.register(cx.waker());
         let mut reads = 0;
         while !self.ended && self.mailbox.inner.lock().pending < MAX_PENDING {
@@ -251,7 +255,8 @@ where
                         return Poll::Ready(Some(Err(invalid)));
                     }
                 }
-                // A client that vanished gets no answers; what it renewed still counts.
+                // A disconnected client gets no replies, but the renewals that it has sent are
+                // still processed.
                 Poll::Ready(Some(Err(_))) => return Poll::Ready(None),
                 Poll::Ready(None) => self.ended = true,
                 Poll::Pending => break,

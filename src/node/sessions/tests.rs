@@ -1,4 +1,5 @@
-//! Tests of the keeper and the merger over the real state machine.
+//! Tests how a coordinator handles session renewals and merges them into batches, using the real
+//! state machine.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;

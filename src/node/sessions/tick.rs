@@ -1,9 +1,10 @@
-//! When a batch of renewals leaves. The most urgent renewal decides, and takes the others along.
+//! Decides when a batch of lease renewals is sent. The most urgent renewal sets the time for the
+//! whole batch.
 //!
-//! | renewal | its batch leaves |
+//! | renewal | its batch is sent |
 //! |---|---|
-//! | names a new grant, whose holder waits for the answer (C8) | at once |
-//! | of a resting agent | at the next [common instant](until_common) |
+//! | confirms a new grant, so the new primary is waiting (grant confirmation rule, C8) | immediately |
+//! | comes from an idle agent | at the next [aligned instant](until_common) |
 //! | any other | after half a commit tick |
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use regent_core::time::WallMs;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How soon a renewal must leave.
+/// How soon a renewal must be sent to the Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RenewalUrgency {
     MayWait,
@@ -24,10 +25,10 @@ pub(super) enum RenewalUrgency {
     AtOnce,
 }
 
-/// Times the batches of one queue. It has no timer while the queue is empty.
+/// Signals when the next batch of a renewal queue is due. No timer runs while the queue is empty.
 #[derive(Debug, Default)]
 pub(super) struct BatchTimer {
-    /// The highest grant that any renewal has named here.
+    /// The highest grant revision that any renewal in this queue has referred to.
     highest_grant: AtomicU64,
     arrived: Notify,
     usual: Notify,
@@ -35,7 +36,8 @@ pub(super) struct BatchTimer {
 }
 
 impl BatchTimer {
-    /// The urgency of `renewals`, whose client has asked for `asked`.
+    /// Returns `AtOnce` if one of `renewals` refers to a new grant, and otherwise the urgency that
+    /// the client requested.
     pub fn urgency(
         &self,
         renewals: &[RenewalWithReport],
@@ -46,7 +48,7 @@ impl BatchTimer {
         if is_new { RenewalUrgency::AtOnce } else { requested }
     }
 
-    /// Renewals have been put into the queue.
+    /// Signals that renewals of this urgency were added to the queue.
     pub fn notify_queued(&self, urgency: RenewalUrgency) {
         if urgency >= RenewalUrgency::AtOnce {
             self.at_once.notify_one();
@@ -57,7 +59,8 @@ impl BatchTimer {
         self.arrived.notify_one();
     }
 
-    /// Returns when the caller must take the whole queue. `longest` is asked when the first renewal is there.
+    /// Waits until the queue must be sent. `longest` returns the maximum wait, and is called when
+    /// the first renewal arrives.
     pub async fn wait_until_due(&self, window: Duration, longest: impl FnOnce() -> Duration) {
         self.arrived.notified().await;
         let usual = async {
@@ -65,16 +68,20 @@ impl BatchTimer {
             let _ = timeout(window, self.at_once.notified()).await;
         };
         let _ = timeout(longest(), usual).await;
-        // Signals that are left belong to renewals of this batch, and must not hurry the next one.
+        // Clear the remaining signals. They belong to this batch, and must not trigger the next
+        // batch early.
         for signal in [&self.arrived, &self.usual, &self.at_once] {
             signal.notified().now_or_never();
         }
     }
 }
 
-/// The time until the next instant at which all nodes send the renewals that may wait. Their batches then
-/// meet in the merger's `window`, and become one entry. A wrong wall clock only costs entries: this wait and
-/// that window always stay within [`RENEWAL_WAITS`], or within one commit tick if that is longer.
+/// Returns the time until the next wall-clock instant at which all coordinators send their
+/// non-urgent renewals. Their batches then arrive within the merger's `window` and become one log
+/// entry.
+///
+/// A wrong wall clock only causes extra entries: this wait plus `window` never exceeds
+/// [`RENEWAL_BATCH_DELAY`], or one commit tick if that is longer.
 pub(super) fn until_aligned_send(now: WallMs, window: Duration) -> Duration {
     let period = Duration::from_micros(RENEWAL_BATCH_DELAY.0).saturating_sub(window).max(window);
     let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX).max(1);

@@ -1,41 +1,43 @@
-//! Reads log directives: `info`, `debug,h2=warn`, `regent_node::watch=trace,info`.
+//! Parses log filters such as `info`, `debug,h2=warn` or `regent_node::watch=trace,info`.
 //!
-//! Deliberately small: level by target prefix, no regular expressions and no span matching, so that
-//! a mistyped variable can be explained in one line.
+//! The syntax only sets a level per target prefix. It has no regular expressions or span matching,
+//! so that a typing error can be explained in one line.
 
 use std::str::FromStr;
 
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 
-/// The environment variable that goes before the configuration.
+/// The environment variable that overrides the configured log filter.
 pub const LOG_ENV: &str = "REGENT_LOG";
 
-/// Crates that say nothing useful below `warn` to an operator, unless named in the directives.
+/// Crates that log only at `warn` and above unless the filter mentions them, because their other
+/// messages do not help an operator.
 const NOISY_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tower", "openraft"];
 
-/// A directive cannot be read.
+/// A log filter could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{directive:?} is not a valid log filter: use a level (off, error, warn, info, debug, trace) \
      or target=level, separated by commas"
 )]
 pub struct FilterError {
-    /// The part that is wrong.
+    /// The invalid part of the filter.
     pub directive: String,
 }
 
-/// Parses directives separated by commas. Later ones go before earlier ones.
+/// Parses a comma-separated log filter. Later parts override earlier ones.
 ///
 /// # Errors
-/// [`FilterError`] names the part that is wrong.
+/// [`FilterError`] contains the invalid part.
 pub fn parse(directives: &str) -> Result<Targets, FilterError> {
     let mut default = LevelFilter::INFO;
     let mut targets = Targets::new();
     for quiet in NOISY_CRATES {
         targets = targets.with_target(quiet, LevelFilter::WARN);
     }
-    // Raft's heartbeat reports an unreachable node once.
+    // Suppress the warning for each retry, because the Raft heartbeat already reports an
+    // unreachable coordinator once.
     if !directives.contains("openraft") {
         targets = targets
             .with_targets(regent_raft::RETRY_LOG_TARGETS.map(|noisy| (noisy, LevelFilter::ERROR)));
@@ -65,11 +67,12 @@ fn parse_level(name: &str) -> Option<LevelFilter> {
     LevelFilter::from_str(name).ok()
 }
 
-/// The environment's directives, or the configuration's. A wrong environment variable must not keep
-/// a node from starting: it is ignored, and the second value says so.
+/// Returns the log filter from the environment if it is set, and otherwise the configured filter.
+/// An invalid environment variable must not prevent startup, so it is ignored and its error is
+/// returned as the second value.
 ///
 /// # Errors
-/// [`FilterError`] for the configuration's own directives.
+/// [`FilterError`] if the configured filter is invalid.
 pub fn from_environment(configured: &str) -> Result<(Targets, Option<FilterError>), FilterError> {
     let fallback = parse(configured)?;
     match std::env::var(LOG_ENV) {

@@ -1,8 +1,8 @@
-//! Lines of the log on their way to standard error, which may be a file on a disk that stalls.
+//! Writes log lines to standard error without blocking the task that logs, because standard error
+//! may be a file on a stalled disk.
 //!
-//! A task that logs must never wait for that disk. So a thread of its own writes the lines, from a
-//! bounded queue. Lines that do not fit into the queue are dropped and counted. Their number is
-//! logged when lines are written again.
+//! A dedicated thread writes the lines from a bounded queue. Lines that do not fit are dropped, and
+//! their number is logged when writing resumes.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Some megabytes at most.
+/// Maximum number of queued log lines, which take a few megabytes at most.
 const MAX_QUEUED_LINES: usize = 8_192;
-/// How long the end of the process waits for the last lines.
+/// How long the process waits at exit for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 enum LogQueueItem {
     Line(Vec<u8>),
-    /// Answered when everything before it is written.
+    /// A flush request, which is acknowledged once all earlier lines are written.
     Flush(SyncSender<()>),
 }
 
-/// The way in.
+/// A non-blocking writer that queues log lines for the writer thread.
 #[derive(Clone, Debug)]
 pub(super) struct QueuedLogWriter {
     queue: SyncSender<LogQueueItem>,
@@ -31,7 +31,7 @@ pub(super) struct QueuedLogWriter {
 }
 
 impl QueuedLogWriter {
-    /// Writes to `to` from now on.
+    /// Starts the thread that writes the queued lines to `to`.
     pub(super) fn new(to: impl Write + Send + 'static) -> io::Result<Self> {
         let (queue, entries) = sync_channel(MAX_QUEUED_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
@@ -44,7 +44,7 @@ impl QueuedLogWriter {
 
 fn write_forever(entries: &Receiver<LogQueueItem>, dropped: &AtomicU64, mut to: impl Write) {
     while let Ok(entry) = entries.recv() {
-        // A log that cannot be written is no reason to stop.
+        // Write errors are ignored, because a logging failure must not stop the process.
         match entry {
             LogQueueItem::Line(line) => drop(to.write_all(&line)),
             LogQueueItem::Flush(done) => drop(done.send(())),
@@ -80,7 +80,7 @@ impl<'a> MakeWriter<'a> for QueuedLogWriter {
     }
 }
 
-/// Waits for the last lines when it is dropped.
+/// A guard that waits, when it is dropped, for the queued log lines to be written.
 #[derive(Debug)]
 pub(super) struct LogFlushGuard(pub(super) QueuedLogWriter);
 

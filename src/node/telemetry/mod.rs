@@ -1,9 +1,9 @@
-//! Logs to standard error (text or JSON) and, when an endpoint is configured, traces over OTLP.
+//! Sets up logging to standard error (text or JSON) and, if an endpoint is configured, trace export
+//! over OTLP.
 //!
-//! Logging must never be able to stop a node or an agent: lines go to standard error and nowhere else,
-//! and both lines and traces go through bounded queues, which drop when a disk or a collector is slow.
-//! Secrets have no business in a log line: connection strings, keys and proclaimed values are never
-//! fields of an event.
+//! Logging must not block a coordinator or an agent, so log lines and traces pass through bounded
+//! queues that drop data when a disk or collector is slow. Connection strings, keys and values
+//! published by election leaders are never logged, because they may be secret.
 
 pub mod filter;
 mod lines;
@@ -27,29 +27,29 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 pub use filter::{FilterError, LOG_ENV};
 
-/// Spans waiting for the collector: a few seconds of a busy node; beyond that they are dropped.
+/// Maximum number of spans waiting for export; further spans are dropped. A busy coordinator
+/// produces this many in a few seconds.
 const MAX_QUEUED_SPANS: usize = 4096;
-/// Spans in one export.
 const MAX_EXPORT_SPANS: usize = 512;
 /// How long shutting down waits for a collector that does not answer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one export may take.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is logged, how, and where traces go.
+/// Settings for logging and trace export.
 #[derive(Clone, Debug)]
 pub struct TelemetryConfig {
-    /// One JSON object a line instead of text.
+    /// Whether to log one JSON object per line instead of text.
     pub json: bool,
-    /// Directives as in [`filter::parse`]; the environment's [`LOG_ENV`] goes before it.
+    /// The log filter, in the syntax of [`filter::parse`]. The environment variable [`LOG_ENV`]
+    /// overrides it.
     pub directives: String,
-    /// `http://host:port` of an OTLP collector (gRPC); `None`: no traces.
+    /// `http://host:port` of an OTLP collector (gRPC). `None` disables tracing.
     pub otlp_endpoint: Option<String>,
-    /// Share of requests that are traced, 0.0 to 1.0.
+    /// Fraction of requests that are traced, from 0.0 to 1.0.
     pub otlp_sample_ratio: f64,
-    /// Node id or name, as a resource attribute.
+    /// Id or name of this process, exported as the resource attribute `service.instance.id`.
     pub node: String,
-    /// Cluster name, as a resource attribute.
+    /// Cluster name, exported as the resource attribute `regent.cluster`.
     pub cluster: String,
 }
 
@@ -66,13 +66,12 @@ impl Default for TelemetryConfig {
     }
 }
 
-/// Logging cannot be set up.
+/// An error while setting up logging or tracing.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The directives cannot be read.
     #[error("the log filter is not valid")]
     Filter(#[from] FilterError),
-    /// The endpoint is not one that this build can reach.
+    /// The OTLP endpoint does not use plain HTTP, which is all that this build supports.
     #[error(
         "the OTLP endpoint {0:?} must start with http://; for TLS, send traces through a local \
          collector"
@@ -81,15 +80,15 @@ pub enum TelemetryError {
     /// The exporter refused its configuration.
     #[error("the OTLP exporter cannot be created")]
     Exporter(#[source] opentelemetry_otlp::ExporterBuildError),
-    /// Something else set up logging before.
+    /// A global `tracing` subscriber is already installed.
     #[error("logging is already initialized")]
     Already,
-    /// The system refused the thread that writes.
+    /// The operating system could not start the log writer thread.
     #[error("the thread that writes the log cannot be started")]
     Thread(#[source] std::io::Error),
 }
 
-/// Keeps the exporter alive; flushes it when shut down.
+/// A guard that keeps the trace exporter alive, and flushes it on shutdown.
 #[derive(Debug, Default)]
 pub struct Telemetry {
     provider: Option<SdkTracerProvider>,
@@ -97,8 +96,8 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Sends what is queued and stops. Blocks for at most two seconds: call it last, outside async
-    /// code (`spawn_blocking`).
+    /// Exports the queued spans and stops. This blocks for up to two seconds, so call it last and
+    /// outside async code (`spawn_blocking`).
     pub fn shutdown(self) {
         if let Some(provider) = self.provider
             && let Err(error) = provider.shutdown_with_timeout(FLUSH_TIMEOUT)
@@ -108,10 +107,11 @@ impl Telemetry {
     }
 }
 
-/// Sets up logging for the process. Inside a tokio runtime when `otlp_endpoint` is set.
+/// Sets up logging for the process. If `otlp_endpoint` is set, this must be called inside a tokio
+/// runtime.
 ///
 /// # Errors
-/// [`TelemetryError`] names what is wrong with the configuration.
+/// [`TelemetryError`] describes what is wrong with the configuration.
 pub fn init(config: &TelemetryConfig) -> Result<Telemetry, TelemetryError> {
     let (targets, env_error) = filter::from_environment(&config.directives)?;
     let terminal = std::io::stderr().is_terminal();
@@ -139,8 +139,8 @@ pub fn init(config: &TelemetryConfig) -> Result<Telemetry, TelemetryError> {
     Ok(Telemetry { provider, _lines: Some(lines::LogFlushGuard(lines)) })
 }
 
-/// What is exported as traces: Regent's own spans only, those of every call among them. The exporter
-/// speaks gRPC itself, and tracing its calls would feed it for ever.
+/// Returns the filter for exported spans: only Regent's own, including every request span. The
+/// exporter itself uses gRPC, so tracing its calls would create an endless loop.
 fn exported_targets() -> Targets {
     Targets::new()
         .with_target("regent", Level::INFO)

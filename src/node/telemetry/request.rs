@@ -1,7 +1,8 @@
-//! Request ids: every client's call gets one, which stands in the log lines of what the call causes
-//! and in the answer, so that what a user saw and what a log says can be laid side by side.
+//! Assigns a request id to every client call. The id appears in the response and in all log lines
+//! that the call causes, so that a user's error can be matched with the logs.
 //!
-//! A caller may send its own id; it is taken only if it is short and plain, for it goes into logs.
+//! A caller may supply its own id. Because the id is logged, it is accepted only if it is short and
+//! has no special characters.
 
 use std::fmt;
 
@@ -12,32 +13,33 @@ use regent_core::id::NodeId;
 use regent_rpc::tls::PeerIdentity;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// Header (gRPC metadata) that carries the id, both ways.
+/// The header (gRPC metadata) that carries the request id in requests and responses.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static(regent_rpc::calls::REQUEST_ID);
-/// The target of the spans of calls, for log directives: `regent::request=debug` shows those of the
-/// frequent calls too.
+/// The `tracing` target of request spans. The log filter `regent::request=debug` also shows the
+/// spans of frequent calls.
 pub const REQUEST_TARGET: &str = "regent::request";
 
-/// Longest id taken from a caller: a UUID and a prefix.
+/// Maximum length of a caller's request id, which is enough for a UUID with a prefix.
 const MAX_ID_BYTES: usize = 64;
 
-/// What tells one call from all others. Made and copied without an allocation.
+/// Identifies one call in the logs. Creating and cloning an id does not allocate.
 #[derive(Clone, Debug)]
 pub enum RequestId {
-    /// As the caller sent it; short and plain.
+    /// An id that the caller supplied and that passed validation.
     Theirs(HeaderValue),
-    /// Drawn here.
+    /// A random id that this process generated.
     Ours(u64),
 }
 
 impl RequestId {
-    /// The caller's id if it is fit for a log line, else a new one.
+    /// Returns the caller's request id if it is safe to log, and otherwise a new random id.
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let sent = headers.get(&REQUEST_ID).filter(|id| is_safe_to_log(id.as_bytes()));
         sent.map_or_else(Self::generate, |id| Self::Theirs(id.clone()))
     }
 
-    /// The same for an id that came inside a message.
+    /// Returns `id`, which arrived inside a message, if it is safe to log, and otherwise a new
+    /// random id.
     pub fn from_message_field(id: &str) -> Self {
         match HeaderValue::try_from(id) {
             Ok(id) if is_safe_to_log(id.as_bytes()) => Self::Theirs(id),
@@ -49,7 +51,7 @@ impl RequestId {
         Self::Ours(rand::random())
     }
 
-    /// For an answer.
+    /// Returns the id as a header value for the response.
     pub fn to_header(&self) -> HeaderValue {
         match self {
             Self::Theirs(id) => id.clone(),
@@ -77,33 +79,34 @@ tokio::task_local! {
     static CURRENT_REQUEST_ID: RequestId;
 }
 
-/// The id of the call on whose behalf this runs; none where the node acts by itself.
+/// Returns the id of the call that this task is serving, or `None` in background work.
 pub fn current() -> Option<RequestId> {
     CURRENT_REQUEST_ID.try_with(RequestId::clone).ok()
 }
 
-/// `work` on behalf of the call `id`: [`current`] tells it.
+/// Runs the future `work` with `id` as the request id that [`current`] returns.
 pub fn with_request_id<F: Future>(id: RequestId, work: F) -> impl Future<Output = F::Output> {
     CURRENT_REQUEST_ID.scope(id, work)
 }
 
-/// The same for what does not wait.
+/// Runs the synchronous function `work` with `id` as the current request id.
 pub fn with_request_id_sync<T>(id: &RequestId, work: impl FnOnce() -> T) -> T {
     CURRENT_REQUEST_ID.sync_scope(id.clone(), work)
 }
 
-/// How often calls of a service come.
+/// How often a gRPC service is called, which determines the log level of its request spans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallFrequency {
-    /// People and their tools: each call has a span wherever `info` is logged.
+    /// Calls from operators and their tools. Each call gets a span at `info` level.
     Rare,
-    /// Thousands a second: a span only where [`REQUEST_TARGET`] is logged at `debug`, or traced.
+    /// Thousands of calls per second. They get spans only if [`REQUEST_TARGET`] is logged at
+    /// `debug` level or traced.
     Frequent,
 }
 
-/// A span for one call, with its method, request id and caller. It is a child of the caller's trace
-/// if the caller sent one (W3C `traceparent`). It costs almost nothing where spans are neither
-/// logged nor traced.
+/// Creates a span for one call, with its method, request id and caller. The span joins the caller's
+/// trace if the request has a W3C `traceparent` header. This costs almost nothing if spans are
+/// neither logged nor traced.
 pub fn span<B>(
     frequency: CallFrequency,
     id: &RequestId,
@@ -118,7 +121,7 @@ pub fn span<B>(
     span
 }
 
-/// A span for one call by `peer`, without a parent from the caller's trace.
+/// Creates a span for one call by `peer`, without linking it to the caller's trace.
 pub fn call_span(
     frequency: CallFrequency,
     id: &RequestId,
@@ -136,12 +139,12 @@ pub fn call_span(
     }
 }
 
-/// A span for an entry that `from` handed over on behalf of its call `id`.
+/// Creates a span for a log entry that coordinator `from` forwarded while it served the call `id`.
 pub fn forwarded_span(id: &RequestId, from: NodeId) -> tracing::Span {
     tracing::debug_span!(target: REQUEST_TARGET, "forwarded", %id, %from)
 }
 
-/// The caller, for a log line.
+/// Formats the caller's identity for a log line.
 struct CallerDisplay<'a>(Option<&'a PeerIdentity>);
 
 impl fmt::Display for CallerDisplay<'_> {

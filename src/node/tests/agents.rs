@@ -1,4 +1,4 @@
-//! Agents and operations through whole nodes.
+//! Tests agent connections and operations against complete coordinators.
 
 use std::time::Duration;
 

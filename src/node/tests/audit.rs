@@ -1,4 +1,5 @@
-//! Exports of an audit chain that is longer than the replicated window.
+//! Tests exports of an audit chain that is longer than the window of recent records in the
+//! replicated state.
 
 use std::fs;
 

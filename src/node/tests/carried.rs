@@ -1,4 +1,5 @@
-//! Calls of clients that share one stream: the same rights, bounds and answers as by themselves.
+//! Tests that client calls multiplexed over one stream get the same permission checks, limits and
+//! responses as standalone calls.
 
 use futures::stream;
 use prost::Message as _;

@@ -1,4 +1,4 @@
-//! What a cluster of three must do, seen from outside.
+//! Black-box tests of a cluster of three coordinators.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! DNS from whole nodes.
+//! Tests the DNS server of complete coordinators.
 
 use std::net::SocketAddr;
 use std::time::Duration;

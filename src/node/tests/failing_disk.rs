@@ -1,4 +1,4 @@
-//! The audit history on a disk whose syncs fail.
+//! Tests that the audit history survives a failed fsync.
 
 use std::sync::Arc;
 

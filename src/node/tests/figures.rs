@@ -1,5 +1,5 @@
-//! The node feeds every figure on its metrics page: a cluster is put to use, and then every family
-//! must have moved.
+//! Tests that a coordinator updates every metric that it exposes. The test exercises a cluster, and
+//! then requires every metric family to have changed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

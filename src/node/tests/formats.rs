@@ -1,4 +1,5 @@
-//! What nodes say to each other beside Raft, against the golden files (docs/internals/formats.md).
+//! Checks the messages that coordinators exchange outside Raft against the golden files
+//! (docs/internals/formats.md).
 
 use std::fmt::Debug;
 

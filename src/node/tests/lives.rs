@@ -1,4 +1,5 @@
-//! Restore and recovery: another life of the cluster, never the same one again.
+//! Tests that each restore from a backup and each quorum recovery creates a new cluster
+//! incarnation, and never reuses an earlier one.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Changes of the membership.
+//! Tests adding, promoting and removing coordinators in a running cluster.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Whole nodes in one process, over real mTLS on loopback.
+//! Tests that run complete coordinators in one process, connected by real mTLS over loopback.
 #![allow(clippy::unwrap_used)]
 
 mod agents;

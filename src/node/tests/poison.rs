@@ -1,5 +1,5 @@
-//! A poisoned entry in the log of a real cluster: one service stands still on all nodes alike, and
-//! everything else goes on until a person has looked at it.
+//! Tests a corrupted entry in the Raft log of a real cluster. Every coordinator quarantines the
+//! same service until an operator releases it, and all other services continue.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A cluster of real nodes with a CA of its own, on random ports.
+//! Test fixture that runs a cluster of real coordinators on random ports, with its own certificate
+//! authority.
 
 use std::path::PathBuf;
 use std::time::Duration;

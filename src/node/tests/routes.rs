@@ -1,4 +1,4 @@
-//! Routes through whole nodes.
+//! Tests the routing API against complete coordinators.
 
 use regent_core::authz::AccessRole;
 use regent_core::command::Expect;

@@ -1,4 +1,4 @@
-//! What the topology service answers.
+//! Tests the responses of the topology RPC service.
 
 use regent_core::authz::AccessRole;
 use regent_core::command::Expect;

@@ -1,4 +1,5 @@
-//! A node must keep what the cluster promised its leases (protocol.md C6).
+//! Tests the lease timing budget rule (C6): a coordinator must meet the cluster-wide timing limits
+//! on which leases rely, or else stop.
 
 use std::time::Instant;
 

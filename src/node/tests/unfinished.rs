@@ -1,4 +1,4 @@
-//! Requests whose bodies never end.
+//! Tests how a coordinator handles requests whose body is never completed.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

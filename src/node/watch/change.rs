@@ -1,9 +1,9 @@
-//! One changed row, ready to be sent to any number of watchers: converted and encoded once.
+//! Represents one changed row, which is converted and encoded once for any number of watchers.
 //!
-//! A row is encoded in up to four ways: with its holder or (C3) without, and with the revision of
-//! its entry or the one before. A watch may go on after the revision of any change that it got. If
-//! it went on after an entry of which it saw only some rows, it would miss the rest. So a watcher
-//! gets the revision before while more rows of the same entry are yet to come.
+//! A row has up to four encodings: with its lease holder shown or masked under the bounded
+//! staleness rule (C3), and with its own revision or the previous one. The previous revision is
+//! sent while more rows of the same log entry will follow. Otherwise a client that resumed after
+//! the first row would miss the others.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,7 +22,7 @@ use regent_rpc::pb::v1;
 
 use super::WatchTopic;
 
-/// An election's row and what the state said of its sessions at that revision.
+/// An election's row, together with the details of its sessions at the same revision.
 #[derive(Clone, Debug)]
 pub(super) struct ElectionRow {
     name: ElectionName,
@@ -30,30 +30,30 @@ pub(super) struct ElectionRow {
     session_details: Vec<(SessionId, ElectionSessionDetails)>,
 }
 
-/// A service's row and its partitions at that revision.
+/// A service's row, together with its partitions at the same revision.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceRow {
     row: Arc<DeclaredService>,
     partitions: Vec<(PartitionName, Arc<Partition>)>,
 }
 
-/// What became of a row.
+/// The new value of a changed row. The inner `None` means that the row was deleted.
 #[derive(Clone, Debug)]
 pub(super) enum ChangedRow {
     Election(Option<ElectionRow>),
     Service(Option<ServiceRow>),
 }
 
-/// How a row is shown to one watcher.
+/// Selects which encoding of a changed row a watcher receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EncodingVariant {
-    /// Whether the holder is left out (C3).
+    /// Whether the lease holder is omitted under the bounded staleness rule (C3).
     pub masked: bool,
-    /// Whether more rows of the same entry follow for this watcher.
+    /// Whether more rows of the same Raft log entry follow for this watcher.
     pub more_follow: bool,
 }
 
-/// A change, shared by all watchers that see it.
+/// A change to one row, shared by all watchers that receive it.
 #[derive(Debug)]
 pub(super) struct WatchEvent {
     pub name: Arc<str>,
@@ -73,7 +73,8 @@ fn session_details(state: &ReplicatedState, session: SessionId) -> ElectionSessi
     })
 }
 
-/// One election of `state` for the wire; `name_holder` as C3 says. For reads and lists.
+/// Converts an election to protobuf for get and list calls. `name_holder` is whether the bounded
+/// staleness rule (C3) allows the lease holder to be shown.
 pub fn election_view(
     state: &ReplicatedState,
     name: &ElectionName,
@@ -83,7 +84,7 @@ pub fn election_view(
     election_to_proto(name, row, name_holder, |session| session_details(state, session))
 }
 
-/// One service of `state` for the wire, with its partitions and without secrets. For reads and lists.
+/// Converts a service to protobuf for get and list calls, with its partitions and without secrets.
 pub fn service_view(
     state: &ReplicatedState,
     name: &ServiceName,
@@ -92,7 +93,8 @@ pub fn service_view(
     build_service_view(state, name, row, true)
 }
 
-/// The same as `by` may read it: routers and the agents of other services get no text of a command.
+/// Converts a service to protobuf for the caller `by`. The text of commands is hidden from routers
+/// and from the agents of other services.
 pub fn service_view_for(
     state: &ReplicatedState,
     by: &Principal,
@@ -133,7 +135,7 @@ fn partitions_of(
 }
 
 impl ChangedRow {
-    /// An election as it is in `state`.
+    /// Captures an election with the details of its sessions from `state`.
     pub(super) fn election(
         state: &ReplicatedState,
         name: &ElectionName,
@@ -145,7 +147,7 @@ impl ChangedRow {
         Self::Election(Some(ElectionRow { name: name.clone(), row, session_details: facts }))
     }
 
-    /// A service as it is in `state`.
+    /// Captures a service with its partitions from `state`.
     pub(super) fn service(
         state: &ReplicatedState,
         name: &ServiceName,
@@ -167,7 +169,7 @@ impl WatchEvent {
         }
     }
 
-    /// The session that holds the election, if one does.
+    /// Returns the session that holds the election's lease, if any.
     pub(super) fn holder(&self) -> Option<SessionId> {
         match &self.row {
             ChangedRow::Election(Some(row)) => row.row.holder.as_ref().map(|holder| holder.session),
@@ -175,7 +177,7 @@ impl WatchEvent {
         }
     }
 
-    /// Rough size in memory, for the bounds of ring and mailboxes.
+    /// Estimates the event's memory use in bytes, for the limits on buffered changes.
     pub(super) fn estimated_bytes(&self) -> usize {
         let row = match &self.row {
             ChangedRow::Election(Some(ElectionRow { row, session_details, .. })) => {
@@ -191,7 +193,7 @@ impl WatchEvent {
         256 + self.name.len() + row
     }
 
-    /// The encoded response; made at the first call for each way of showing.
+    /// Returns the encoded response. Each variant is encoded on first use and then cached.
     pub(super) fn encoded(&self, shown: EncodingVariant) -> Bytes {
         let at = usize::from(shown.masked) + 2 * usize::from(shown.more_follow);
         let make = || {
@@ -201,7 +203,8 @@ impl WatchEvent {
         self.encoded[at].get_or_init(make).clone()
     }
 
-    /// Encodes under another revision: in a snapshot, or as a change of belief.
+    /// Encodes the row with the given revision, without caching. Snapshots and changes of masking
+    /// need a revision other than the event's own.
     pub(super) fn encode(&self, revision: Revision, masked: bool) -> Bytes {
         let (revision, name) = (revision.0, self.name.to_string());
         match &self.row {
@@ -237,7 +240,8 @@ impl ServiceRow {
     }
 }
 
-/// A stamp that ends a snapshot, or says "nothing changed up to here".
+/// Encodes either the end-of-snapshot message, or a bookmark, which means "nothing has changed up
+/// to this revision".
 pub(super) fn encode_marker(topic: WatchTopic, stamp: v1::Stamp, ends_snapshot: bool) -> Bytes {
     match topic {
         WatchTopic::Elections => {

@@ -1,7 +1,8 @@
-//! The side of the hub that `apply` touches: a ring of recent changes, bounded by count and bytes.
+//! A ring buffer of recent changes, bounded by count and by bytes, through which the state machine
+//! feeds the watch hub.
 //!
-//! Called with the state locked, so everything here is an append. What falls out of the ring can no
-//! longer be resumed from: such a watch is told OUT_OF_RANGE and begins anew with a snapshot.
+//! Publishing runs with the state locked, so it only appends. A watch cannot resume from a change
+//! that has left the buffer: the client gets `OUT_OF_RANGE` and starts again with a snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use regent_core::state::ReplicatedState;
 use super::change::{ChangedRow, WatchEvent};
 use super::mailbox::WatchEndReason;
 
-/// Everything that one entry changed and that can be watched.
+/// All watchable changes of one Raft log entry.
 #[derive(Debug)]
 pub(super) struct EntryChanges {
     pub revision: Revision,
@@ -21,34 +22,34 @@ pub(super) struct EntryChanges {
     estimated_bytes: usize,
 }
 
-/// What the pump has to do.
+/// An item of work for the hub's dispatch task.
 #[derive(Debug)]
 pub(super) enum DispatchWork {
-    /// Hand these out.
+    /// Deliver these changes to their watchers.
     Deliver(Arc<EntryChanges>),
-    /// End every watch of an earlier generation: what came between cannot be told.
+    /// End every watch that is older than this feed generation, because it has missed changes.
     End(WatchEndReason, u64),
 }
 
-/// Why a watch cannot go on where it wants to.
+/// The reason why a watch cannot resume at the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResumeError {
-    /// Another life of the cluster.
+    /// The revision belongs to another cluster incarnation, for example from before a restore.
     Incarnation,
-    /// The ring begins after it.
+    /// The changes after the revision are no longer in the ring buffer.
     Compacted { oldest: Revision },
-    /// This node has not applied that far.
+    /// This coordinator has not yet applied the revision.
     Ahead { applied: Revision },
 }
 
-/// The ring and what the pump has not seen yet.
+/// The ring buffer of recent changes, and the work that the dispatch task has not yet taken.
 #[derive(Debug, Default)]
 pub(super) struct ChangeFeed {
     incarnation: Incarnation,
     applied: Revision,
-    /// Rises whenever the watches of before cannot go on.
+    /// Incremented whenever all existing watches must end.
     generation: u64,
-    /// Everything after this revision is in the ring.
+    /// The ring buffer contains every change after this revision.
     oldest_resumable: Revision,
     ring: VecDeque<Arc<EntryChanges>>,
     ring_events: usize,
@@ -57,7 +58,7 @@ pub(super) struct ChangeFeed {
     pending_events: usize,
 }
 
-/// Bounds of the ring.
+/// Size limits of the ring buffer of recent changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RingBounds {
     pub events: usize,
@@ -65,7 +66,8 @@ pub(super) struct RingBounds {
 }
 
 impl ChangeFeed {
-    /// The state was replaced as a whole: what lies between is not known.
+    /// Clears the feed and ends all watches after the whole state was replaced, because the
+    /// intermediate changes are unknown.
     pub(super) fn reset(&mut self, state: &ReplicatedState) {
         self.start_new_generation(state.incarnation(), state.revision(), WatchEndReason::Compacted);
     }
@@ -88,7 +90,7 @@ impl ChangeFeed {
         self.pending.push(DispatchWork::End(why, self.generation));
     }
 
-    /// Takes what an entry did; returns whether the pump has something to do.
+    /// Appends the changes of an applied entry. Returns true if the dispatch task has new work.
     pub(super) fn publish(
         &mut self,
         state: &ReplicatedState,
@@ -96,7 +98,8 @@ impl ChangeFeed {
         bounds: RingBounds,
     ) -> bool {
         self.applied = applied.revision;
-        // Set by the first entry of a cluster's life, when there is nothing to be void yet.
+        // The cluster's first log entry sets the incarnation, at a time when there are no changes
+        // to invalidate.
         self.incarnation = state.incarnation();
         if applied.changes.is_empty() {
             return false;
@@ -127,20 +130,21 @@ impl ChangeFeed {
             self.oldest_resumable = gone.revision;
         }
         if self.pending_events > bounds.events {
-            // The pump was not run for as long as it takes to fill the ring: what waits for it must
-            // not grow without bound, so the watchers begin anew.
+            // The dispatch task has fallen a whole ring buffer behind. End all watches, so that its
+            // backlog cannot grow without bound.
             self.start_new_generation(self.incarnation, self.applied, WatchEndReason::Compacted);
         }
         true
     }
 
-    /// What waits, and the revision up to which that is everything.
+    /// Takes the pending work. Also returns the incarnation and revision up to which that work is
+    /// complete.
     pub(super) fn take_pending(&mut self) -> (Vec<DispatchWork>, Incarnation, Revision) {
         self.pending_events = 0;
         (std::mem::take(&mut self.pending), self.incarnation, self.applied)
     }
 
-    /// Everything after `revision`, and the revision up to which that is everything.
+    /// Returns all changes after `revision`, and the revision up to which they are complete.
     pub(super) fn changes_after(
         &self,
         incarnation: Incarnation,
@@ -159,7 +163,8 @@ impl ChangeFeed {
         Ok((self.ring.range(first..).cloned().collect(), self.applied))
     }
 
-    /// Under the state's lock: to which generation a watch belongs that begins with this state.
+    /// Returns the feed generation for a watch that starts at the current state. The caller must
+    /// hold the state lock.
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }
@@ -169,7 +174,7 @@ impl ChangeFeed {
     }
 }
 
-/// One event per row; a service and its partitions are one row to a watcher.
+/// Builds one event per changed row. A service and its partitions count as one row.
 fn build_events(state: &ReplicatedState, applied: &AppliedEntry) -> Vec<Arc<WatchEvent>> {
     let revision = applied.revision;
     let mut events: Vec<Arc<WatchEvent>> = Vec::with_capacity(applied.changes.len());

@@ -1,8 +1,8 @@
-//! The hub: takes what was applied, hands it to the watchers it concerns.
+//! The watch hub delivers applied changes to the watchers that subscribed to them.
 //!
-//! Locks, in the order in which they may be taken: state, feed; index, feed. `publish` runs with
-//! the state locked and takes the feed alone, for an append; whatever walks over watchers runs in
-//! the pump, a task of its own, with the index locked.
+//! Lock order: the state before the feed, and the watcher index before the feed. `publish` runs
+//! with the state locked, and only locks the feed to append. Everything that iterates over watchers
+//! runs in a separate dispatch task, with the index locked.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,34 +35,37 @@ use crate::aligned_sleep;
 use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::{KindLabel, Metrics};
 
-/// Bounds and paces of a hub, each with its reason.
+/// Limits and intervals of the watch hub.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchHubConfig {
-    /// This node, for stamps.
+    /// This coordinator's id, which is sent in each `Stamp`.
     pub node: NodeId,
-    /// Changes kept for resuming: minutes of a busy cluster's elections.
+    /// Number of changes kept so that watches can resume. The default covers minutes of election
+    /// changes in a busy cluster.
     pub ring_events: usize,
-    /// Bytes of them: a small share of a node's 300 MiB.
+    /// Maximum total size of the kept changes. The default is a small share of a coordinator's 300
+    /// MiB memory budget.
     pub ring_bytes: usize,
-    /// Messages one watcher may be behind: something else may hold it up for a third of a second,
-    /// while there are 12,000 changes a second.
+    /// Number of messages that a watcher may fall behind. The default tolerates a stall of a third
+    /// of a second at 12,000 changes per second.
     pub mailbox_messages: usize,
-    /// Bytes one watcher may be behind.
+    /// Number of bytes that a watcher may fall behind.
     pub mailbox_bytes: usize,
-    /// Watchers of one node: twenty times what fan-out is measured with.
+    /// Maximum number of watchers on one coordinator. The default is twenty times the number with
+    /// which fan-out is measured.
     pub max_watchers: usize,
-    /// Rows of snapshots that wait to be read, of all watchers together: a snapshot of everything
-    /// and half as much again. A row takes some hundred bytes.
+    /// Maximum number of unread snapshot rows across all watchers. The default is 1.5 times a
+    /// snapshot of all elections. A row takes a few hundred bytes.
     pub unread_rows: usize,
-    /// How often a watcher that hears nothing is told how far it is.
+    /// How often an idle watcher is sent a bookmark with the current revision.
     pub bookmark_interval: Duration,
-    /// How often belief in watched holders is looked at again: a tenth of the smallest ttl that
-    /// C6 allows, or less.
+    /// How often the liveness of watched lease holders is rechecked. At most a tenth of the
+    /// shortest TTL that the lease timing budget (C6) allows.
     pub liveness_check_interval: Duration,
 }
 
 impl WatchHubConfig {
-    /// The product's figures.
+    /// Returns the production settings for the coordinator `node`.
     pub fn for_node(node: NodeId) -> Self {
         Self {
             node,
@@ -82,7 +85,8 @@ impl WatchHubConfig {
     }
 }
 
-/// The watch hub of a node; cheap to clone.
+/// A cheaply cloneable handle to the component that delivers changes to this coordinator's
+/// watchers.
 #[derive(Clone)]
 pub struct WatchHub {
     shared: Arc<WatchHubShared>,
@@ -99,25 +103,25 @@ pub(super) struct WatchHubShared {
     next_id: AtomicU64,
 }
 
-/// What the pump shares with watchers that join or leave.
+/// The state that the dispatch task shares with watchers that subscribe or unsubscribe.
 #[derive(Default)]
 pub(super) struct DispatchState {
     index: WatcherIndex,
     pub visibility: HolderVisibility,
     incarnation: Incarnation,
-    /// Everything up to here was handed out.
+    /// All changes up to this revision have been delivered to the mailboxes.
     pub delivered_revision: Revision,
-    /// Watches of earlier generations of the feed were ended.
+    /// All watches from feed generations before this one have been ended.
     pub generation: u64,
-    /// Ask for a sweep or bookmarks out of turn.
+    /// Requests a liveness sweep ahead of schedule. `bookmark_now` does the same for bookmarks.
     sweep_now: bool,
     bookmark_now: bool,
     pub closed: bool,
 }
 
 impl WatchHub {
-    /// Starts the pump on the current tokio runtime. It ends when the last handle and the last
-    /// stream are gone.
+    /// Starts the dispatch task on the current tokio runtime. The task ends when the last handle
+    /// and the last stream are dropped.
     pub fn start(
         config: WatchHubConfig,
         liveness: Arc<dyn LeaseLiveness>,
@@ -138,8 +142,8 @@ impl WatchHub {
         Self { shared }
     }
 
-    /// An entry was applied; `state` is the state after it. Called with the state locked, after the
-    /// lease clocks were fed.
+    /// Publishes the changes of an applied entry; `state` is the state after that entry. Called
+    /// with the state locked, after the lease clocks have been updated.
     pub fn publish(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         let config = &self.shared.config;
         let bounds = RingBounds { events: config.ring_events, bytes: config.ring_bytes };
@@ -155,18 +159,19 @@ impl WatchHub {
         }
     }
 
-    /// The whole state was replaced (or read at start): watches of before are ended.
+    /// Ends all existing watches, because the whole state was replaced or was loaded at startup.
     pub fn on_state_replaced(&self, state: &ReplicatedState) {
         self.shared.feed.lock().reset(state);
         self.shared.wake.notify_one();
     }
 
-    /// `ElectionService.Observe`. The caller has checked the right, and has made the read as fresh
-    /// as it wants it (a linearizable snapshot needs a read index first).
+    /// Starts a watch for `ElectionService.Observe`. The caller must have checked permissions and,
+    /// for a linearizable snapshot, waited for a read index.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT for a bad request, OUT_OF_RANGE where it cannot go on, UNAVAILABLE if this
-    /// node is behind, RESOURCE_EXHAUSTED for too many watchers.
+    /// `INVALID_ARGUMENT` for a bad request, `OUT_OF_RANGE` if the watch cannot resume,
+    /// `UNAVAILABLE` if this coordinator is behind, and `RESOURCE_EXHAUSTED` if there are too many
+    /// watchers.
     pub fn observe(
         &self,
         state: &RwLock<ReplicatedState>,
@@ -181,10 +186,11 @@ impl WatchHub {
         self.subscribe(state, WatchTopic::Elections, filter, from)
     }
 
-    /// `TopologyService.WatchServices`; as [`Hub::observe`].
+    /// Starts a watch for `TopologyService.WatchServices`, with the same preconditions as
+    /// [`WatchHub::observe`].
     ///
     /// # Errors
-    /// As [`Hub::observe`].
+    /// The same as for [`WatchHub::observe`].
     pub fn watch_services(
         &self,
         state: &RwLock<ReplicatedState>,
@@ -199,37 +205,38 @@ impl WatchHub {
         self.subscribe(state, WatchTopic::Services, filter, from)
     }
 
-    /// Belief may have changed at large (a read index round came back after a silence): look now.
+    /// Rechecks all watched lease holders now. Used when the liveness of many may have changed,
+    /// such as when a ReadIndex round succeeds after an outage.
     pub fn recheck_liveness(&self) {
         self.shared.inner.lock().sweep_now = true;
         self.shared.wake.notify_one();
     }
 
-    /// Tells every watcher now how far it is.
+    /// Sends watchers a bookmark with the current revision now.
     pub fn bookmark_now(&self) {
         self.shared.inner.lock().bookmark_now = true;
         self.shared.wake.notify_one();
     }
 
-    /// Ends every watch because the node shuts down, and takes no new ones.
+    /// Ends every watch and refuses new ones, because the coordinator is shutting down.
     pub fn close(&self) {
         self.shared.inner.lock().closed = true;
         self.shared.end_all(WatchEndReason::Closing, u64::MAX);
     }
 
-    /// How many watch.
     pub fn watcher_count(&self) -> usize {
         self.shared.inner.lock().index.count()
     }
 
-    /// Whether no belief has to be looked at again.
+    /// True if there are no lease holders to recheck.
     #[cfg(test)]
     pub(super) fn is_belief_idle(&self) -> bool {
         self.shared.inner.lock().visibility.is_idle()
     }
 
-    /// Joins: the watcher is put into the index *first*, so that whatever is published after the
-    /// state was read lands in its mailbox; what was published before is dropped there again.
+    /// Starts a watch. The watcher is added to the index before the state is read, so that no later
+    /// change can miss its mailbox. Earlier changes are then removed from the mailbox as
+    /// duplicates.
     pub(super) fn subscribe(
         &self,
         state: &RwLock<ReplicatedState>,
@@ -240,7 +247,7 @@ impl WatchHub {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let watcher = Arc::new(Watcher::new(id, topic, filter));
         self.shared.register_watcher(&watcher)?;
-        // From here on dropping the stream takes the watcher out again.
+        // From here on, dropping the stream removes the watcher from the index.
         let stream = WatchStream::new(self.shared.clone(), watcher.clone());
         let joined = match from {
             From::Snapshot => self.shared.snapshot(state, &watcher)?,
@@ -273,7 +280,7 @@ impl WatchHubShared {
         Ok(())
     }
 
-    /// Takes a watcher out; harmless if it is out already.
+    /// Removes a watcher from the index, if it is still there.
     pub(super) fn unregister_watcher(&self, watcher: &Watcher) {
         if self.inner.lock().index.remove(watcher) {
             let kind = watcher.topic.as_str();
@@ -298,7 +305,7 @@ impl WatchHubShared {
         }
     }
 
-    /// One round of the pump; returns when belief must be looked at again.
+    /// Runs one round of the dispatch task, and returns when lease liveness must next be checked.
     fn dispatch_round(&self, sweep: bool, bookmark: bool) -> NextLivenessCheck {
         let (work, incarnation, position) = self.feed.lock().take_pending();
         for work in work {
@@ -343,7 +350,7 @@ impl WatchHubShared {
         {
             let mut inner = self.inner.lock();
             let DispatchState { index, visibility, generation, .. } = &mut *inner;
-            // For each watched prefix the place of its last event in this group.
+            // For each watched prefix, the index of the last event of this entry that matches it.
             let mut last_of: HashMap<&str, usize> = HashMap::new();
             if group.events.len() > 1 {
                 for (at, event) in group.events.iter().enumerate() {
@@ -432,18 +439,19 @@ impl WatchHubShared {
     }
 }
 
-/// When belief must be looked at.
+/// When the dispatch task must next check the liveness of lease holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextLivenessCheck {
-    /// A sweep is not finished.
+    /// Immediately, because a sweep is unfinished.
     AtOnce,
-    /// After the interval.
+    /// After the regular interval.
     Later,
-    /// There is nothing to look at.
+    /// No check is scheduled, because no lease holder is watched.
     Never,
 }
 
-/// The pump: woken by a change, and by its clock while there is belief to look at.
+/// The dispatch task. It wakes for each change, and periodically while there are lease holders to
+/// recheck.
 async fn run_dispatcher(hub: std::sync::Weak<WatchHubShared>) {
     let mut next_sweep = Instant::now();
     let mut next_bookmark = None;
@@ -451,7 +459,7 @@ async fn run_dispatcher(hub: std::sync::Weak<WatchHubShared>) {
     loop {
         let Some(shared) = hub.upgrade() else { return };
         let WatchHubConfig { liveness_check_interval, bookmark_interval, .. } = shared.config;
-        // At least once a second, to notice that the hub is gone.
+        // Wake at least once per second, to notice when the hub has been dropped.
         let bookmark_at = *next_bookmark.get_or_insert_with(|| Instant::now() + bookmark_interval);
         let mut until = bookmark_at
             .min(Instant::now() + aligned_sleep::until_next_tick(Duration::from_secs(1)));
@@ -462,7 +470,7 @@ async fn run_dispatcher(hub: std::sync::Weak<WatchHubShared>) {
             until = until.min(next_sweep);
         }
         let _ = tokio::time::timeout_at(until, shared.wake.notified()).await;
-        // Rounds that follow each other at once let others in between.
+        // Let other tasks run between back-to-back rounds.
         tokio::task::yield_now().await;
         let now = Instant::now();
         let sweep = next_check != NextLivenessCheck::Never && now >= next_sweep;

@@ -1,4 +1,5 @@
-//! The watchers of each name: a change finds its watchers without looking at the others.
+//! Indexes watchers by name and by prefix, so that the watchers of a change are found without
+//! scanning the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -6,18 +7,18 @@ use std::sync::Arc;
 use super::mailbox::Watcher;
 use super::{WatchFilter, WatchTopic};
 
-/// Watchers of one name or one prefix, by number so that one leaves in O(log n).
+/// The watchers of one name or prefix, keyed by id so that removal takes O(log n).
 type Watchers = BTreeMap<u64, Arc<Watcher>>;
 
 #[derive(Default)]
 struct TopicIndex {
     exact: HashMap<Box<str>, Watchers>,
     prefixes: HashMap<Box<str>, Watchers>,
-    /// How many prefixes of each length are watched: a name is looked up once per length.
+    /// Number of watched prefixes of each length. A name is looked up once per length.
     prefix_lengths: BTreeMap<usize, usize>,
 }
 
-/// All watchers of a node.
+/// All watchers of this coordinator, indexed by topic and filter.
 #[derive(Default)]
 pub(super) struct WatcherIndex {
     elections: TopicIndex,
@@ -91,7 +92,7 @@ impl WatcherIndex {
         removed
     }
 
-    /// The watchers of exactly `name`.
+    /// Returns the watchers whose filter is exactly `name`.
     pub(super) fn exact(
         &self,
         topic: WatchTopic,
@@ -100,7 +101,7 @@ impl WatcherIndex {
         self.topic(topic).exact.get(name).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// The watched prefixes of `name`, each with its watchers.
+    /// Returns the watched prefixes of `name`, each with its watchers.
     pub(super) fn prefixes<'a>(
         &'a self,
         topic: WatchTopic,
@@ -114,7 +115,7 @@ impl WatcherIndex {
         })
     }
 
-    /// All watchers that see `name`.
+    /// Returns all watchers whose filter matches `name`.
     pub(super) fn watchers_of<'a>(
         &'a self,
         topic: WatchTopic,
@@ -124,13 +125,12 @@ impl WatcherIndex {
         self.exact(topic, name).chain(by_prefix)
     }
 
-    /// All watchers of `topic`.
     pub(super) fn all(&self, topic: WatchTopic) -> impl Iterator<Item = &Arc<Watcher>> {
         let topic = self.topic(topic);
         topic.exact.values().chain(topic.prefixes.values()).flat_map(BTreeMap::values)
     }
 
-    /// Takes out the watchers that `which` selects.
+    /// Removes and returns the watchers for which `which` returns true.
     pub(super) fn drain(&mut self, which: impl Fn(&Watcher) -> bool) -> Vec<Arc<Watcher>> {
         let everybody = WatchTopic::ALL.iter().flat_map(|topic| self.all(*topic));
         let out: Vec<Arc<Watcher>> = everybody.filter(|w| which(w)).cloned().collect();

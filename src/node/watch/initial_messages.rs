@@ -1,8 +1,9 @@
-//! What one watcher is served on joining, until it has read it.
+//! Stores the snapshot or replayed changes that a new watcher must read before it gets live
+//! changes.
 //!
-//! A snapshot is rows of the state as they were, kept for a reader of its own pace: the one thing a
-//! watcher may hold much of. So all of them together are bounded: a place for each row is taken
-//! before the rows are made, and given back when the watcher has read them or is ended.
+//! A slow reader can keep a large snapshot in memory, so all watchers share one limit on unread
+//! rows. Capacity is reserved before the rows are built, and released when the watcher has read
+//! them or ends.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::change::WatchEvent;
 use super::join::InitialEncoding;
 use crate::error_status::RETRY_AFTER;
 
-/// Rows that wait to be read, of all watchers of a node.
+/// Limits the total number of unread snapshot rows across all watchers of this coordinator.
 #[derive(Debug)]
 pub(super) struct UnreadRowLimit {
     max_rows: usize,
@@ -23,15 +24,14 @@ pub(super) struct UnreadRowLimit {
 }
 
 impl UnreadRowLimit {
-    /// Room for `most` rows.
     pub(super) fn new(max_rows: usize) -> Self {
         Self { max_rows, rows: Arc::new(Semaphore::new(max_rows)) }
     }
 
-    /// Room for `rows` more.
+    /// Reserves capacity for `rows` more rows.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED while others have not read theirs.
+    /// `RESOURCE_EXHAUSTED` if the unread rows of other watchers leave too little capacity.
     pub(super) fn reserve(&self, rows: usize) -> Result<OwnedSemaphorePermit, Status> {
         let places = u32::try_from(rows).unwrap_or(u32::MAX);
         self.rows.clone().try_acquire_many_owned(places).map_err(|_| {
@@ -45,7 +45,8 @@ impl UnreadRowLimit {
     }
 }
 
-/// Served on joining, encoded when it is read: a large snapshot is never in memory twice.
+/// The messages that a new watcher reads first. Each is encoded only when it is read, so that a
+/// large snapshot is never in memory twice.
 pub(super) struct InitialMessages {
     messages: std::vec::IntoIter<(Arc<WatchEvent>, InitialEncoding)>,
     end_marker: Option<Bytes>,
@@ -61,7 +62,7 @@ impl InitialMessages {
         Self { messages: messages.into_iter(), end_marker: Some(end), _row_permit: row_permit }
     }
 
-    /// Whether nothing is left of it.
+    /// True once all messages have been read.
     pub(super) fn is_exhausted(&self) -> bool {
         self.end_marker.is_none()
     }

@@ -1,8 +1,8 @@
-//! Joining: what a watcher is served before its mailbox, and where its mailbox begins.
+//! Starts a watch, either with a snapshot or by replaying the changes since a given revision.
 //!
-//! A watcher is in the index before anything here runs. So whatever is published after the state
-//! was read lands in its mailbox, and what was published before is dropped there again: nothing is
-//! missed and nothing is told twice between a snapshot and the first change (S12).
+//! The watcher is already in the index, so its mailbox receives everything that is published after
+//! the state is read, and earlier changes are discarded. No change is therefore lost or duplicated
+//! after the snapshot, as the ordered watch delivery rule (S12) requires.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -24,19 +24,20 @@ use super::initial_messages::InitialMessages;
 use super::mailbox::{WatchEndReason, Watcher};
 use super::{WatchFilter, WatchTopic};
 
-/// Rows whose sessions are looked up under one lock of the state.
+/// Number of election rows whose sessions are looked up each time the state is locked.
 const ROWS_PER_STATE_LOCK: usize = 1_000;
 
-/// What a watcher is served before its mailbox.
+/// The data that a new watcher receives before the live changes in its mailbox.
 pub(super) struct WatchStart {
-    /// Everything up to here is in `rows`, or was seen before.
+    /// The revision up to which the watcher is current once it has read `replay` and `rows`.
     revision: Revision,
     incarnation: Incarnation,
     generation: u64,
-    /// Changes since the watcher left, each with whether more of its entry follow.
+    /// The changes that a resuming watcher missed, each with whether more changes of the same entry
+    /// follow.
     replay: Vec<(Arc<WatchEvent>, bool)>,
-    /// Rows as they are: of a snapshot, or those whose holder a resumed watcher must be told about
-    /// because another node told it last.
+    /// The rows of a snapshot. For a resumed watch, the elections whose lease holder must be sent
+    /// again because another coordinator may have masked it differently.
     rows: Vec<Arc<WatchEvent>>,
     is_snapshot: bool,
     row_permit: OwnedSemaphorePermit,
@@ -76,7 +77,7 @@ impl WatchHubShared {
         let (groups, at, generation, rows) = {
             let state = state.read();
             let rows = SnapshotRows::collect(&state, watcher, Some(revision));
-            // Under the state's lock the feed stands exactly at its revision.
+            // While the state is locked, the feed is exactly at the state's revision.
             let feed = self.feed.lock();
             let (groups, at) =
                 feed.changes_after(incarnation, revision).map_err(resume_error_to_status)?;
@@ -92,7 +93,8 @@ impl WatchHubShared {
             replay.extend(seen.into_iter().enumerate().map(|(i, event)| (event, i < last)));
         }
         if leaves_out(Mutant::WatchResumes) {
-            // The client library asks for its last event again, so the second one is the first that it lacks.
+            // The client library requests its last event again, so the second event is the first
+            // that it lacks.
             replay.drain(..replay.len().min(2));
         }
         let row_permit = self.unread_limit.reserve(rows.len() + replay.len())?;
@@ -108,7 +110,8 @@ impl WatchHubShared {
         })
     }
 
-    /// Decides how everything served first is shown, and lets the mailbox begin behind it.
+    /// Masks the lease holders in the watcher's initial messages as needed, queues those messages,
+    /// and makes the mailbox continue after them.
     pub(super) fn activate_watcher(&self, watcher: &Arc<Watcher>, joined: WatchStart) {
         let WatchStart { revision, incarnation, generation, replay, rows, is_snapshot, row_permit } =
             joined;
@@ -132,7 +135,7 @@ impl WatchHubShared {
             messages
                 .push((event, InitialEncoding::Change(EncodingVariant { masked, more_follow })));
         }
-        // A snapshot can be gone on from only as a whole, so its rows carry no revision.
+        // A watch cannot resume in the middle of a snapshot, so snapshot rows carry no revision.
         let label = if is_snapshot { Revision(0) } else { revision };
         for event in rows {
             let masked = show(&event);
@@ -148,7 +151,8 @@ impl WatchHubShared {
             let mut inner = self.inner.lock();
             watcher.start_after(revision, generation);
             if generation < inner.generation {
-                // What it was to be served has become void before it was in.
+                // The feed was reset while the watcher was subscribing, so its initial messages are
+                // obsolete.
                 watcher.end(if inner.closed {
                     WatchEndReason::Closing
                 } else {
@@ -179,24 +183,24 @@ impl WatchHubShared {
     }
 }
 
-/// How something served first is shown.
+/// Selects how one of a watcher's initial messages is encoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum InitialEncoding {
     Change(EncodingVariant),
     Row { label: Revision, masked: bool },
 }
 
-/// Rows picked under the state's lock, cheaply; what else they need is looked up in small bites, so
-/// that a snapshot of everything does not hold up `apply`.
+/// The rows for a new watcher, collected cheaply under the state lock. Their session details are
+/// looked up later in chunks, so that a large snapshot does not block the state machine.
 enum SnapshotRows {
     Elections(Vec<(ElectionName, Arc<Election>)>),
     Services(Vec<Arc<WatchEvent>>),
 }
 
 impl SnapshotRows {
-    /// `seen`: for a resumed watch, the revision it has seen; then only held elections that have
-    /// not changed since are taken: belief in their holders is all that may differ from what the
-    /// watcher knows.
+    /// Collects the rows that the watcher's filter matches. For a resumed watch, `seen` is its last
+    /// revision, and only unchanged elections with a lease holder are collected, because their
+    /// masking may differ from what the watcher last received.
     fn collect(state: &ReplicatedState, watcher: &Watcher, seen: Option<Revision>) -> Self {
         match watcher.topic {
             WatchTopic::Elections => {
@@ -249,7 +253,7 @@ impl SnapshotRows {
     }
 }
 
-/// The rows of `table` that `filter` covers, found by its order.
+/// Returns the rows of `table` that match `filter`, using a range scan.
 fn matching_rows<'a, K: Ord, V>(
     table: &'a BTreeMap<K, V>,
     filter: &'a WatchFilter,
@@ -263,8 +267,8 @@ fn matching_rows<'a, K: Ord, V>(
         Some(first) => table.range(first..),
         None => table.range(..),
     };
-    // One name: the first row is it, or it is not there. A prefix: its rows stand together. No
-    // prefix is no name, so the whole table is looked at.
+    // An exact name is either the first row or absent, and the rows of a prefix are adjacent. The
+    // empty prefix is not a valid name, so it scans the whole table.
     range.take_while(move |(name, _)| filter.matches(text(name)))
 }
 

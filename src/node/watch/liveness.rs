@@ -1,9 +1,10 @@
-//! What watchers have been told about live holders (C3), and when they must be told anew.
+//! Tracks which lease holders are shown to watchers and which are masked (omitted) under the
+//! bounded staleness rule (C3).
 //!
-//! Belief is no entry of the log: it ends by the clock on this node alone. So the hub remembers,
-//! for each watched election with a holder, whether it shows the holder. It looks again every so
-//! often. A watcher that has just joined was told holders separately. The hub compares them once
-//! with what it shows (*settled*). From then on the watcher hears every change of belief.
+//! Masking depends on this coordinator's clock and not on a Raft log entry, so the watch hub
+//! periodically rechecks every watched election that has a holder. A new watcher's snapshot is
+//! masked separately, and is then compared once with what the hub shows. After that the watcher is
+//! *settled*, and receives every change of masking.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
@@ -15,50 +16,51 @@ use super::change::WatchEvent;
 use super::mailbox::Watcher;
 use super::{LeaseLiveness, WatchFilter, WatchTopic};
 
-/// Elections looked at in one go: it holds the index, and 10,000 looks take about a millisecond.
-/// What is left of a sweep is looked at in the next round, which comes at once: a holder must not be
-/// named past belief because many others are watched, too (C3).
+/// Maximum number of elections checked per round, because the watcher index stays locked and 10,000
+/// checks take about a millisecond. The next round continues the sweep immediately, so that a large
+/// number of watches cannot delay the masking that the bounded staleness rule (C3) requires.
 const MAX_CHECKS_PER_ROUND: usize = 10_000;
 
 struct TrackedElection {
     event: Arc<WatchEvent>,
     masked: bool,
-    /// Of the feed when it was looked at.
+    /// The generation of the change feed when this election was recorded.
     generation: u64,
 }
 
 struct UnsettledWatcher {
     watcher: Arc<Watcher>,
     after: Revision,
-    /// Names whose holder it was not told.
+    /// The elections whose holder was omitted from this watcher's initial messages.
     masked: HashSet<Arc<str>>,
 }
 
-/// The hub's memory of belief.
+/// Records, for each watched election with a lease holder, whether watchers are currently shown
+/// that holder.
 #[derive(Default)]
 pub(super) struct HolderVisibility {
     tracked: BTreeMap<Arc<str>, TrackedElection>,
-    /// Where the last sweep stopped.
+    /// The election at which an unfinished sweep stopped.
     cursor: Option<Arc<str>>,
     unsettled_watchers: Vec<UnsettledWatcher>,
 }
 
-/// An election is shown differently from now on, and watchers must be told.
+/// A notification that an election's lease holder has become hidden or visible.
 pub(super) struct VisibilityChange {
     pub event: Arc<WatchEvent>,
     pub masked: bool,
-    /// The only watcher to tell; `None`: all that see the election.
+    /// The only watcher to notify, or `None` for all watchers of the election.
     pub only_watcher: Option<Arc<Watcher>>,
 }
 
 impl HolderVisibility {
-    /// Whether there is anything to look at again.
+    /// True if there are no lease holders to recheck and no unsettled watchers.
     pub(super) fn is_idle(&self) -> bool {
         self.tracked.is_empty() && self.unsettled_watchers.is_empty()
     }
 
-    /// A change is handed out; returns whether its holder is left out. `watched`: whether any
-    /// watcher sees the change.
+    /// Records a change that is being delivered, and returns whether its lease holder must be
+    /// masked. `watched` is true if any watcher receives the change.
     pub(super) fn record_change(
         &mut self,
         event: &Arc<WatchEvent>,
@@ -82,8 +84,9 @@ impl HolderVisibility {
         masked
     }
 
-    /// A watcher has joined and was told `held` elections with these holders left out (`masked`).
-    /// `changed`: names that changed after `after` and were handed out already.
+    /// Registers a new watcher whose initial messages contained the elections `held`, with the
+    /// holders of those in `masked` omitted. `changed` lists the elections with a change later than
+    /// `after` that was already delivered.
     pub(super) fn add_watcher(
         &mut self,
         watcher: Arc<Watcher>,
@@ -107,7 +110,8 @@ impl HolderVisibility {
         self.unsettled_watchers.push(UnsettledWatcher { watcher, after, masked });
     }
 
-    /// Compares what new watchers were told with what the hub shows. The pump stands at `position`.
+    /// Compares the initial messages of new watchers with what the hub shows now, and returns the
+    /// corrections to send. `position` is the last delivered revision.
     pub(super) fn settle_new_watchers(&mut self, position: Revision) -> Vec<VisibilityChange> {
         let mut flips = Vec::new();
         let (ready, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut self.unsettled_watchers)
@@ -117,7 +121,8 @@ impl HolderVisibility {
         for UnsettledWatcher { watcher, after, masked } in ready {
             watcher.mark_settled();
             self.for_each_matching(&watcher.filter, |name, tracked| {
-                // Later changes came through the watcher's mailbox, shown as the hub shows them.
+                // Later changes went through the watcher's mailbox, so they already have the hub's
+                // masking.
                 let sent_masked = masked.contains(name);
                 if tracked.event.revision <= after && sent_masked != tracked.masked {
                     let event = tracked.event.clone();
@@ -153,12 +158,13 @@ impl HolderVisibility {
         }
     }
 
-    /// Whether a sweep has been begun and not finished.
+    /// True if a sweep has started but not finished.
     pub(super) fn is_sweeping(&self) -> bool {
         self.cursor.is_some()
     }
 
-    /// Looks at (some of) the watched holders again.
+    /// Rechecks the liveness of the next batch of watched lease holders, and returns the changes to
+    /// send.
     pub(super) fn sweep(
         &mut self,
         liveness: &dyn LeaseLiveness,
@@ -194,7 +200,7 @@ impl HolderVisibility {
         flips
     }
 
-    /// Everything of before `generation` is void.
+    /// Discards everything recorded before feed generation `generation`.
     pub(super) fn discard_before(&mut self, generation: u64) {
         self.cursor = None;
         self.tracked.retain(|_, tracked| tracked.generation >= generation);

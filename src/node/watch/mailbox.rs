@@ -1,4 +1,5 @@
-//! What one watcher has not read yet: bounded, and cut off when it overflows.
+//! A bounded queue of the messages that one watcher has not read yet. If the queue overflows, the
+//! watch ends.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,16 +15,16 @@ use tonic::{Code, Status};
 use super::initial_messages::InitialMessages;
 use super::{WatchFilter, WatchTopic};
 
-/// Why this node ended a watch.
+/// The reason why this coordinator ended a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchEndReason {
-    /// It read too slowly; after this revision it can go on.
+    /// The client read too slowly. It can resume after the last revision that it received.
     Slow,
-    /// What lies between cannot be told any more: a snapshot was installed.
+    /// Some changes are no longer available, for example because a Raft snapshot was installed.
     Compacted,
-    /// A new incarnation began: every watch of before is void.
+    /// A new cluster incarnation began, which invalidates all earlier watches.
     Incarnation,
-    /// The node is shutting down.
+    /// The coordinator is shutting down.
     Closing,
 }
 
@@ -37,7 +38,7 @@ impl WatchEndReason {
         }
     }
 
-    /// What the client is told.
+    /// Returns the gRPC status that is sent to the client.
     pub fn status(self) -> Status {
         match self {
             Self::Slow => {
@@ -66,61 +67,66 @@ impl WatchEndReason {
     }
 }
 
-/// Bounds of one mailbox.
+/// Size limits of one watcher's mailbox.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MailboxBounds {
     pub messages: usize,
     pub bytes: usize,
 }
 
-/// One message that waits.
 struct QueuedMessage {
-    /// Entry it stems from; `None`: a belief or a bookmark.
+    /// Revision of the log entry that caused the message, or `None` for a bookmark or a change of
+    /// masking.
     entry: Option<Revision>,
     bytes: Bytes,
 }
 
-/// A watcher that has read nothing of what it was served on joining while so many bookmarks were
-/// due is cut off: in a quiet cluster its mailbox never overflows, and its rows would stay for ever.
+/// Number of bookmark intervals for which a watcher may read none of its initial messages before it
+/// is disconnected. In a quiet cluster its mailbox would never overflow, so its snapshot would
+/// otherwise stay in memory forever.
 const MAX_UNREAD_BOOKMARKS: u32 = 3;
 
 #[derive(Default)]
 struct WatcherMailbox {
-    /// What it is served on joining, as far as it has not read it: it comes before the queue.
+    /// The unread part of the snapshot or replay, which is sent before `queue`.
     initial_messages: Option<InitialMessages>,
-    /// Bookmarks since it last read of the head.
+    /// Number of bookmark intervals since the watcher last read one of its initial messages.
     stalled_intervals: u32,
     queue: VecDeque<QueuedMessage>,
     bytes: usize,
-    /// Up to here the watcher was served otherwise (snapshot, ring). `None`: it is still joining.
+    /// The revision up to which the initial messages contain all changes. `None` while the watcher
+    /// is still subscribing.
     start_revision: Option<Revision>,
-    /// Belief is told only after the pump has passed `after`.
+    /// True once the dispatch task has passed the watcher's start revision. Changes of masking are
+    /// sent only from then on.
     settled: bool,
-    /// Whether anything but bookmarks was sent since the last bookmark.
+    /// True if any other message was queued since the last bookmark.
     sent_since_bookmark: bool,
     ended: Option<WatchEndReason>,
     end_reported: bool,
 }
 
-/// A watcher that has not read the state yet: whatever happens before, it will see.
+/// The feed generation of a watcher that has not read the state yet. No feed reset ends such a
+/// watcher, because it will read the newer state.
 const GENERATION_PENDING: u64 = u64::MAX;
 
-/// One watcher.
+/// One subscriber to changes, with its filter and its mailbox.
 pub(super) struct Watcher {
     pub id: u64,
     pub topic: WatchTopic,
     pub filter: WatchFilter,
-    /// Of the feed when it joined; [`JOINING`] until then.
+    /// The feed generation in which the watcher read the state, or [`GENERATION_PENDING`] until
+    /// then.
     generation: AtomicU64,
     inner: Mutex<WatcherMailbox>,
     waker: AtomicWaker,
 }
 
-/// What a stream finds in its mailbox.
+/// The result of polling a watcher's mailbox.
 pub(super) enum MailboxPoll {
     Message(Bytes),
     Ended(WatchEndReason),
-    /// Ended, and the client was told.
+    /// The watch has ended, and the client has already received the reason.
     Over,
     Nothing,
 }
@@ -137,7 +143,8 @@ impl Watcher {
         }
     }
 
-    /// A change of entry `revision`. Returns false if that was one too many: cut off.
+    /// Queues a change made at `revision`. Returns false if the mailbox overflowed, which ends the
+    /// watch.
     pub(super) fn deliver(&self, revision: Revision, bytes: Bytes, bounds: MailboxBounds) -> bool {
         let mut inner = self.inner.lock();
         if inner.ended.is_some() || inner.start_revision.is_some_and(|after| revision <= after) {
@@ -146,7 +153,8 @@ impl Watcher {
         self.push(&mut inner, QueuedMessage { entry: Some(revision), bytes }, bounds)
     }
 
-    /// A change of belief, for settled watchers only: they have the row that it refers to.
+    /// Queues a message that masks or unmasks a lease holder. It is skipped until the watcher is
+    /// settled, because the watcher may not have the row yet. Returns false on overflow.
     pub(super) fn deliver_visibility_change(&self, bytes: Bytes, bounds: MailboxBounds) -> bool {
         let mut inner = self.inner.lock();
         if inner.ended.is_some() || !inner.settled {
@@ -155,7 +163,7 @@ impl Watcher {
         self.push(&mut inner, QueuedMessage { entry: None, bytes }, bounds)
     }
 
-    /// What the watcher is to read before its mailbox.
+    /// Sets the snapshot or replay that the watcher reads before its live changes.
     pub(super) fn set_initial_messages(&self, head: InitialMessages) {
         let mut inner = self.inner.lock();
         if inner.ended.is_none() {
@@ -163,8 +171,8 @@ impl Watcher {
         }
     }
 
-    /// A bookmark, unless something else told the watcher already how far it is. Returns false if
-    /// it does not read what it was served on joining: cut off.
+    /// Queues a bookmark, unless recent messages already show the watcher's position. Returns
+    /// false, and ends the watch, if the client is not reading its initial messages.
     pub(super) fn deliver_bookmark(&self, bytes: Bytes, even_if_busy: bool) -> bool {
         let mut inner = self.inner.lock();
         if inner.initial_messages.is_some() && !even_if_busy {
@@ -177,7 +185,8 @@ impl Watcher {
         }
         let is_due = even_if_busy || !inner.sent_since_bookmark;
         inner.sent_since_bookmark = false;
-        // One that waits already says less, and one behind unread changes says nothing new.
+        // Skip the bookmark if the queue is not empty, because it would add little to the messages
+        // that are waiting.
         if inner.ended.is_none() && inner.settled && is_due && inner.queue.is_empty() {
             let bounds = MailboxBounds { messages: usize::MAX, bytes: usize::MAX };
             self.push(&mut inner, QueuedMessage { entry: None, bytes }, bounds);
@@ -198,12 +207,13 @@ impl Watcher {
         fits
     }
 
-    /// Whether it began with the state as it was before `generation`.
+    /// True if the watch started before feed generation `generation`.
     pub(super) fn is_older_than(&self, generation: u64) -> bool {
         self.generation.load(Ordering::SeqCst) < generation
     }
 
-    /// The watcher has everything up to `after` of `generation`; drops what is doubled.
+    /// Records that the initial messages contain all changes up to `after`, and removes the
+    /// duplicates from the queue.
     pub(super) fn start_after(&self, after: Revision, generation: u64) {
         self.generation.store(generation, Ordering::SeqCst);
         let mut inner = self.inner.lock();
@@ -222,7 +232,7 @@ impl Watcher {
         self.inner.lock().settled = true;
     }
 
-    /// Ends the watch; what waits is dropped, for it cannot be complete.
+    /// Ends the watch and discards its unread messages.
     pub(super) fn end(&self, why: WatchEndReason) {
         let mut inner = self.inner.lock();
         if inner.ended.is_none() {
@@ -270,8 +280,8 @@ impl WatcherMailbox {
     fn end(&mut self, why: WatchEndReason) {
         self.ended = Some(why);
         self.initial_messages = None;
-        // Those are whole changes in order, so they could still be sent; but a watcher that is cut
-        // off for being slow must give its memory back now.
+        // The queued changes are valid and could still be sent, but a slow watcher must release its
+        // memory now.
         self.queue = VecDeque::new();
         self.bytes = 0;
     }

@@ -1,15 +1,18 @@
-//! Watches: a snapshot, then every change once and in order, or a clear word that it cannot be (S12).
+//! Implements watches on elections and services. By the ordered watch delivery rule (S12), a
+//! watcher gets a snapshot and then every change once and in order, or else an explicit error.
 //!
 //! ```text
-//! apply (state locked) ─► Feed: ring of recent changes ─► pump ─► mailboxes of its watchers ─► streams
-//!                         O(1) per change                 encodes a change once, masks it by C3
+//! apply (state locked) ─► ring buffer of changes ─► dispatch task ─► watcher mailboxes ─► streams
+//!                         O(1) per change           encodes each change once
 //! ```
 //!
-//! Nothing here may hold up `apply`: publishing appends to a ring and wakes one task. No watcher
-//! may hold up another: each has a bounded mailbox. A watcher whose mailbox overflows is cut off
-//! with a status that says where to go on. No session is named as a leader that this node's clocks
-//! do not believe live (C3, S8). A holder that stops being believed is sent as a change to "none",
-//! and sent again when it is believed again.
+//! Publishing only appends to the ring buffer and wakes one task, so it never delays the state
+//! machine. Each watcher has a bounded mailbox, so it cannot delay other watchers. On overflow it
+//! is disconnected with a status that explains how to resume.
+//!
+//! By the bounded staleness (C3) and route freshness (S8) rules, a lease holder is shown only while
+//! this coordinator's clocks show its lease as live. Otherwise the holder is *masked*: watchers get
+//! a change to "no holder", and another change if the lease is known to be live again.
 
 mod change;
 mod feed;
@@ -31,25 +34,28 @@ pub use hub::{WatchHub, WatchHubConfig};
 pub use mailbox::WatchEndReason;
 pub use stream::WatchStream;
 
-/// What the hub must know of this node's clocks; implemented by the owner of `NodeClock`.
+/// Tells the watch hub which lease holders this coordinator may advertise. Implemented by the owner
+/// of `NodeClock`.
 ///
-/// Called without any lock of the hub's that `publish` needs, but with the index of watchers
-/// locked: an implementation takes its own lock, looks, and returns.
+/// The hub calls these methods with the watcher index locked, but without any lock that `publish`
+/// needs. An implementation should only take its own lock, read and return.
 pub trait LeaseLiveness: Send + Sync + 'static {
-    /// Whether this node may name `session` as a holder now (C3).
+    /// True if the bounded staleness rule (C3) currently allows this coordinator to advertise
+    /// `session` as a lease holder.
     fn is_session_live(&self, session: SessionId) -> bool;
 
-    /// Whether this node may name the primary of `epoch` now, because it holds without a lease (K9).
+    /// True if the primary of `epoch` is in failsafe mode, and the failsafe write route rule (K9)
+    /// allows this coordinator to advertise it without a lease.
     fn is_failsafe_confirmed(&self, _service: &ServiceName, _epoch: Epoch) -> bool {
         false
     }
 
-    /// Age of the applied state that this node can prove, in milliseconds, for the stamps of
-    /// bookmarks and snapshots.
+    /// Returns a proven upper bound on the staleness of the applied state, in milliseconds. It is
+    /// sent with bookmarks and snapshots.
     fn age_ms(&self) -> u64;
 }
 
-/// What is watched.
+/// The kind of row that a watch observes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WatchTopic {
     /// Elections, by `ElectionService.Observe`.
@@ -61,7 +67,7 @@ pub enum WatchTopic {
 impl WatchTopic {
     const ALL: [Self; 2] = [Self::Elections, Self::Services];
 
-    /// For a metric's label.
+    /// Returns the topic's metric label.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Elections => "elections",
@@ -70,12 +76,12 @@ impl WatchTopic {
     }
 }
 
-/// Which rows of a topic.
+/// Selects the rows that a watch observes, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFilter {
-    /// The one with this name.
+    /// The row with exactly this name.
     One(String),
-    /// All whose names begin with this; empty: all.
+    /// All rows whose names start with this prefix. An empty prefix matches every row.
     Prefix(String),
 }
 

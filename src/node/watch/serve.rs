@@ -1,7 +1,8 @@
-//! Serving watches without encoding anything per watcher.
+//! Serves watches without encoding each message once per watcher, as the generated gRPC servers
+//! would.
 //!
-//! The generated servers encode each message for each stream. Here the streaming calls are taken
-//! out in front of them and answered with a codec that copies bytes which were encoded once:
+//! A wrapper intercepts the streaming call, and answers it with a codec that copies bytes that were
+//! encoded once:
 //!
 //! ```text
 //! let server = ElectionServiceServer::new(node.clone());
@@ -24,20 +25,22 @@ use tonic::server::{Grpc, NamedService, ServerStreamingService};
 use tonic::{Request, Response, Status};
 use tower::Service;
 
-/// Answers one streaming call: authorizes, brings the state up to date, subscribes.
+/// Handles one kind of watch call: authorizes the caller, brings the state up to date, and
+/// subscribes.
 pub trait WatchCall: Send + Sync + 'static {
-    /// The request's message.
+    /// The protobuf type of the request.
     type RequestMessage: Message + Default + 'static;
-    /// Its encoded answers.
+    /// The stream of encoded responses.
     type EncodedStream: Stream<Item = Result<Bytes, Status>> + Send + 'static;
-    /// One call.
+    /// Starts a watch for one request.
     fn watch(
         &self,
         request: Request<Self::RequestMessage>,
     ) -> BoxFuture<'static, Result<Self::EncodedStream, Status>>;
 }
 
-/// A gRPC service of which one streaming call is served from encoded messages.
+/// Wraps a gRPC service, and serves one of its streaming calls from messages that are already
+/// encoded.
 pub struct Preencoded<S, C> {
     inner: S,
     path: &'static str,
@@ -51,7 +54,7 @@ impl<S: Clone, C> Clone for Preencoded<S, C> {
 }
 
 impl<S, C> Preencoded<S, C> {
-    /// `path` is `/<package>.<service>/<method>`.
+    /// Intercepts calls to `path`, which has the form `/<package>.<service>/<method>`.
     pub fn new(inner: S, path: &'static str, call: C) -> Self {
         Self { inner, path, call: Arc::new(call) }
     }
@@ -100,7 +103,7 @@ impl<C: WatchCall> ServerStreamingService<C::RequestMessage> for WatchCallServic
     }
 }
 
-/// Decodes requests with prost, copies responses as they are.
+/// A codec that decodes requests with prost, and copies already encoded responses unchanged.
 struct PreencodedCodec<Ask>(PhantomData<fn() -> Ask>);
 
 impl<Ask> Default for PreencodedCodec<Ask> {
@@ -136,8 +139,8 @@ impl Encoder for PassthroughEncoder {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        // A watcher's messages are small and far between: 8 KiB kept for each of 20,000 watchers
-        // would be 160 MiB for nothing.
+        // Watch messages are small and infrequent. An 8 KiB buffer for each of 20,000 watchers
+        // would waste 160 MiB.
         BufferSettings::new(1024, 32 * 1024)
     }
 }

@@ -1,4 +1,5 @@
-//! What one watcher reads: first what it is served on joining, then its mailbox.
+//! The response stream of one watcher: first its snapshot or replayed changes, then the live
+//! changes from its mailbox.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -14,8 +15,8 @@ use tonic::Status;
 use super::hub::WatchHubShared;
 use super::mailbox::{MailboxPoll, WatchEndReason, Watcher};
 
-/// A watch: encoded responses of `ObserveResponse` or `WatchServicesResponse`, as the topic is.
-/// Dropping it ends the watch.
+/// A stream of encoded `ObserveResponse` or `WatchServicesResponse` messages, depending on the
+/// topic. Dropping the stream ends the watch.
 pub struct WatchStream {
     hub: Arc<WatchHubShared>,
     watcher: Arc<Watcher>,
@@ -26,18 +27,18 @@ impl WatchStream {
         Self { hub, watcher }
     }
 
-    /// As messages, for the generated trait and for tests. Costs a decoding per message: the
-    /// product serves the encoded ones, see [`super::serve`].
+    /// Decodes the messages, for the generated gRPC trait and for tests. Production serves the
+    /// encoded messages directly (see [`super::serve`]).
     pub fn decoded<T: Message + Default>(self) -> DecodedStream<T> {
         DecodedStream::new(self)
     }
 
-    /// The type of `ElectionService.Observe`.
+    /// Decodes the messages as responses of `ElectionService.Observe`.
     pub fn elections(self) -> DecodedStream<v1::ObserveResponse> {
         self.decoded()
     }
 
-    /// The type of `TopologyService.WatchServices`.
+    /// Decodes the messages as responses of `TopologyService.WatchServices`.
     pub fn services(self) -> DecodedStream<v1::WatchServicesResponse> {
         self.decoded()
     }
@@ -47,8 +48,8 @@ impl Stream for WatchStream {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // A watcher that was cut off while it read its snapshot is told at once: the rest of the
-        // snapshot is of no use to it, and was given back.
+        // A watcher that was ended while it read its snapshot gets the error immediately, because
+        // the rest of the snapshot has been freed.
         self.watcher.register(cx.waker());
         match self.watcher.take_next() {
             MailboxPoll::Message(bytes) => Poll::Ready(Some(Ok(bytes))),
@@ -62,19 +63,20 @@ impl Stream for WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.hub.unregister_watcher(&self.watcher);
-        // The hub may know the watcher for a moment longer; what it has not read goes now.
+        // The hub may keep a reference to the watcher a little longer, so free its unread messages
+        // now.
         self.watcher.end(WatchEndReason::Closing);
     }
 }
 
-/// A watch as messages.
+/// A stream adapter that decodes the messages of a watch.
 pub struct DecodedStream<T, S = WatchStream> {
     stream: S,
     message: PhantomData<fn() -> T>,
 }
 
 impl<T, S> DecodedStream<T, S> {
-    /// Of encoded ones.
+    /// Wraps a stream of encoded messages.
     pub fn new(stream: S) -> Self {
         Self { stream, message: PhantomData }
     }

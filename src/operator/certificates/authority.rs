@@ -1,8 +1,9 @@
-//! The operator's authority: when it issues a certificate again, and the three steps of its rotation.
+//! The operator's certificate authority (CA): when it reissues a certificate, and the three steps
+//! of a CA rotation.
 //!
-//! The bundle begins with the current authority, so each step has another bundle. The kubelet replaces
-//! all files of a Secret at once. So a process that reports a step's bundle also has that step's
-//! certificate.
+//! The trust bundle lists the current CA first, so each step has a different bundle. The kubelet
+//! replaces all files of a Secret atomically, so a process that reports a step's bundle also has
+//! that step's certificate.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,11 +16,11 @@ use crate::object::{secret_data, secret_text};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RotationStep {
     Idle,
-    /// The bundle has the next authority too.
+    /// The trust bundle contains the new CA too, but the old CA still signs.
     Begin,
-    /// The new authority signs, and the bundle still has the previous one.
+    /// The new CA signs, and the trust bundle still contains the old CA.
     Switch,
-    /// The bundle has only the new authority.
+    /// The trust bundle contains only the new CA.
     Finish,
 }
 
@@ -28,20 +29,21 @@ pub struct RotationProgress {
     pub step: RotationStep,
     /// The start of the step, in seconds since 1970.
     pub since: i64,
-    /// `spec.certificates.authority` when the last rotation began.
+    /// Value of `spec.certificates.generate_ca` when the last rotation began.
     pub number: i64,
 }
 
 #[derive(Clone, PartialEq)]
 pub struct Authority {
     current: CertificateAndKey,
-    /// The next or the previous authority. Otherwise empty.
+    /// During a rotation, the next or the previous CA. Empty otherwise.
     other: CertificateAndKey,
     pub progress: RotationProgress,
 }
 
 impl Authority {
-    /// `in_use` is the bundle of pods whose authority was lost. A rotation replaces it without an outage.
+    /// Creates the CA from `fresh`. If the previous CA's Secret was lost, `in_use` is the bundle
+    /// that pods still trust, and a rotation begins that replaces it without an outage.
     pub fn new(fresh: CertificateAndKey, in_use: Option<String>, number: i64, now: i64) -> Self {
         let (current, other, step) = match in_use {
             Some(cert) => {
@@ -62,7 +64,7 @@ impl Authority {
         })
     }
 
-    /// The field `data` of its Secret.
+    /// Returns the `to_secret_data` field of the Secret that stores the CA.
     pub fn to_secret_data(&self) -> Value {
         secret_data(&[
             ("ca.crt", &self.current.cert),
@@ -81,7 +83,8 @@ impl Authority {
         self.current.key.is_empty()
     }
 
-    /// The files that a Secret should have. The present pair stays while it is good.
+    /// Returns the files that a workload's Secret should contain. The existing certificate and key
+    /// are kept unless they are due for renewal or no longer match the names, lifetime or CA.
     pub fn issue_or_keep(
         &self,
         present: Option<CertificateFiles>,
@@ -108,11 +111,14 @@ impl Authority {
         Ok(CertificateFiles { cert, key, ca: self.bundle() })
     }
 
-    /// `is_loaded`: each process reports the bundle. `pause` is for applications, which report nothing.
+    /// Returns true if a rotation may start or move to its next step. `is_loaded` means that every
+    /// process reports the current bundle. `pause` is the minimum step duration in seconds, for
+    /// applications, which do not report their bundle.
     pub fn may_advance(&self, number: i64, is_loaded: bool, pause: i64, now: i64) -> bool {
         match self.progress.step {
             RotationStep::Idle => {
-                // A Coordinator that is created again may have a lower number.
+                // Test for inequality, because a recreated `Coordinator` resource may have a lower
+                // number.
                 number != self.progress.number
                     || CertificateSummary::read(&self.current.cert)
                         .is_some_and(|it| it.is_renewal_due(now))

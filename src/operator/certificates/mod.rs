@@ -1,5 +1,6 @@
-//! Certificates of nodes, instances, routers, users and the operator: from the operator's own
-//! [`authority`], or from cert-manager. Both fill Secrets with `tls.crt`, `tls.key` and `ca.crt`.
+//! Provides TLS certificates for coordinators, instances, routers, users and the operator itself.
+//! They are issued by the operator's own certificate authority or by cert-manager, and stored in
+//! Secrets as `tls.crt`, `tls.key` and `ca.crt`.
 
 mod authority;
 mod rotation;

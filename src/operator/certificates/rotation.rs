@@ -1,4 +1,5 @@
-//! Keeps all certificates of a Coordinator current, and moves a rotation on when each pod reports the bundle.
+//! Renews all TLS certificates of a `Coordinator` resource, and advances a CA rotation once every
+//! pod reports that it has loaded the current trust bundle.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -15,17 +16,18 @@ use crate::error::{Error, Result};
 use crate::object::{self, annotation, items, name, text};
 use crate::scrape;
 
-/// The annotation of a pod with the version of its Secret.
+/// Pod annotation with the version of the pod's certificate Secret.
 const SECRET_VERSION_ANNOTATION: &str = "regent.example.org/certificate";
 
-/// The fields `authority` and `rotation` of the status.
+/// The state of the CA rotation, for `status.authority` and `status.rotation`.
 #[derive(Default)]
 pub struct RotationStatus {
     pub completed_number: Option<i64>,
     pub step: Option<String>,
 }
 
-/// The line in `/metrics` of a process that has loaded the bundle with this digest.
+/// Returns the line that a process shows in `/metrics` once it has loaded the trust bundle with
+/// this digest.
 pub fn bundle_metric(sha256: &str) -> String {
     format!("regent_tls_bundle_info{{sha256=\"{sha256}\"}} 1\n")
 }
@@ -100,8 +102,8 @@ fn describe(step: RotationStep) -> &'static str {
     }
 }
 
-/// The Secret has no owner, so that databases and applications still trust a Coordinator that is created
-/// again.
+/// Creates the CA and its Secret. The Secret has no owner, so that databases and applications still
+/// trust a `Coordinator` that is deleted and recreated.
 async fn create_authority(
     kube: &Kube,
     of: &Coordinator,
@@ -128,7 +130,8 @@ async fn create_authority(
     Ok(secret)
 }
 
-/// Returns the running pods that mount one of the Secrets.
+/// Renews the certificates in `leaves` where needed, and returns the running pods that mount one of
+/// those Secrets.
 async fn renew(kube: &Kube, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<Value>> {
     for leaf in leaves {
         if let Ok(request) = serde_json::from_str(annotation(leaf, REQUEST_ANNOTATION))
@@ -145,14 +148,15 @@ async fn renew(kube: &Kube, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<V
         if pod["status"]["phase"] != "Running" || object::is_deleted(pod) {
             continue;
         }
-        // This is the version from before the renewal above, which the kubelet may not have seen yet.
+        // `leaf` has the Secret's version from before the renewal above, which the kubelet may not
+        // have seen yet.
         kube.refresh_mounted_secret(pod, SECRET_VERSION_ANNOTATION, leaf).await;
         running.push(pod.clone());
     }
     Ok(running)
 }
 
-/// A Secret or a pod that is not known to have the bundle.
+/// Returns the name of the first Secret or pod that is not known to have the trust bundle.
 async fn first_without_bundle<'a>(
     pods: &'a [Value],
     leaves: &[&'a Value],
@@ -169,7 +173,8 @@ async fn first_without_bundle<'a>(
     pods.iter().zip(answers).find(|it| !it.1).map(|it| name(it.0))
 }
 
-/// A pod without a port for metrics is not awaited.
+/// Returns true if the pod's metrics contain `line`, or if the pod has no metrics port and so
+/// cannot be waited for.
 async fn reports_bundle(pod: &Value, line: &str) -> bool {
     scrape::metrics_port(pod).is_none()
         || scrape::metrics(pod).await.is_some_and(|it| it.contains(line))

@@ -1,4 +1,4 @@
-//! The Secret with the certificate of one workload.
+//! Creates, renews and removes the Secret that holds one workload's TLS certificate.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -15,13 +15,14 @@ use crate::coordinator::Coordinator;
 use crate::error::{Error, Result};
 use crate::object::{self, secret_text};
 
-/// Where pods mount the Secret. A mount with `subPath` would miss renewals.
+/// Directory at which pods mount the Secret. The whole Secret is mounted, because a `subPath` mount
+/// would miss renewals.
 pub const DIRECTORY: &str = "/etc/regent/tls";
-/// The component labels of the two kinds of Secret.
+/// Component label of the Secrets that hold a workload's certificate, as opposed to the CA.
 pub const LEAF: &str = "certificate";
 pub const AUTHORITY: &str = "authority";
-/// The annotation with the [`Request`]. With it, the certificates of a paused or stalled database are
-/// renewed too.
+/// Secret annotation that stores the certificate request, so that the certificates of a paused or
+/// stalled database are renewed too.
 pub const REQUEST_ANNOTATION: &str = "regent.example.org/request";
 const CERTIFICATE: ResourceKind =
     ResourceKind::new("cert-manager.io/v1", "Certificate", "certificates");
@@ -45,7 +46,7 @@ pub fn secret_name(workload: &str) -> String {
     format!("{workload}-tls")
 }
 
-/// The content of a Secret, in PEM.
+/// The certificate, private key and CA bundle of a Secret, in PEM format.
 #[derive(Clone, PartialEq)]
 pub struct CertificateFiles {
     pub cert: String,
@@ -64,13 +65,14 @@ impl CertificateFiles {
     }
 }
 
-/// Loads a mounted Secret.
+/// Loads the TLS configuration from the directory of a mounted Secret.
 pub fn load(directory: &Path) -> Result<Arc<Tls>> {
     let [cert, key, ca] = ["tls.crt", "tls.key", "ca.crt"].map(|name| directory.join(name));
     Tls::load(TlsFiles { cert, key, ca, revoked: None, trust: None }).map_err(Error::other)
 }
 
-/// Issues or renews a certificate. `None`: cert-manager has not issued it yet.
+/// Issues or renews a certificate as needed, and returns its files. Returns `None` if cert-manager
+/// has not issued it yet.
 pub async fn ensure(
     kube: &Kube,
     of: &Coordinator,
@@ -128,7 +130,8 @@ pub async fn remove(kube: &Kube, of: &Coordinator, secret: &str) -> Result<()> {
     Ok(())
 }
 
-/// cert-manager renews after two thirds by default.
+/// Builds the spec of a cert-manager `Certificate`. By default, cert-manager renews it after two
+/// thirds of its lifetime.
 pub fn certificate_spec(of: &Coordinator, request: &CertificateRequest) -> Value {
     let uri = of.spiffe_uri(&request.identity);
     let addresses: Vec<_> =

@@ -1,4 +1,4 @@
-//! Renewal and rotation, checked by the verifier of real connections.
+//! Tests certificate renewal and CA rotation, using the same TLS verifier as real connections.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! Makes and reads certificates in memory, with the profile of `regent pki`. Times are seconds since 1970.
+//! Creates and parses X.509 certificates in memory, with the same profile as `regent pki`. Times
+//! are in seconds since 1970.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use rcgen::{
 };
 use x509_parser::extensions::GeneralName;
 
-/// A certificate is valid from this long before it is made, because the clocks of workers may be behind.
+/// A certificate's validity starts this long before it is issued, because the clocks of other hosts
+/// may be behind.
 const BACKDATE_SECONDS: i64 = 300;
 const AUTHORITY_LIFETIME: i64 = regent_rpc::pki::CA_DAYS as i64 * 86_400;
 
@@ -20,18 +22,18 @@ pub struct CertificateAndKey {
     pub key: String,
 }
 
-/// The fields that decide a renewal.
+/// The fields of a certificate that determine whether it must be reissued.
 pub struct CertificateSummary {
     pub subject: String,
     pub issuer: String,
-    /// URIs and DNS names. Each IP address is also a DNS name.
+    /// Subject alternative names: URIs and DNS names. Each IP address also appears as a DNS name.
     pub names: Vec<String>,
     pub issued_at: i64,
     pub lifetime: i64,
 }
 
 impl CertificateSummary {
-    /// Of the first certificate in the text.
+    /// Parses the first certificate in the PEM text.
     pub fn read(pem: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
         let cert = pem.parse_x509().ok()?;
@@ -60,7 +62,7 @@ impl CertificateSummary {
 }
 
 pub fn generate_ca(trust_domain: &str, now: i64) -> Result<CertificateAndKey, rcgen::Error> {
-    // Two authorities of one bundle need different names, or a verifier may try the wrong one.
+    // Two CAs in one bundle need different names, or a verifier may try the wrong one.
     let name = format!("Regent CA {:016x}", rand::random::<u64>());
     let mut params = params(&name, &format!("spiffe://{trust_domain}"), now, AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -78,7 +80,8 @@ pub fn issue_leaf(
 ) -> Result<CertificateAndKey, rcgen::Error> {
     let mut params = params(&common_name(uri), uri, now, lifetime)?;
     for name in names {
-        // libpq before 15 compares an IP address with DNS names alone.
+        // IP addresses are added as DNS names too, because libpq before version 15 checks only DNS
+        // names.
         params.subject_alt_names.push(SanType::DnsName(name.as_str().try_into()?));
         params.subject_alt_names.extend(name.parse::<IpAddr>().map(SanType::IpAddress));
     }
@@ -92,7 +95,7 @@ pub fn issue_leaf(
     Ok(CertificateAndKey { cert: params.signed_by(&key, &issuer)?.pem(), key: key.serialize_pem() })
 }
 
-/// The path of the URI, within the 64 characters that X.509 allows.
+/// Returns the path of the URI, truncated to the 64 characters that X.509 allows in a common name.
 pub fn common_name(uri: &str) -> String {
     uri.splitn(4, '/').last().unwrap_or(uri).chars().take(64).collect()
 }

@@ -1,4 +1,5 @@
-//! Carries out the steps of the [plan](super::plan), and records each change as an event.
+//! Executes the planned steps for a `Coordinator` resource, and records each change as a Kubernetes
+//! event.
 
 use std::time::Duration;
 
@@ -105,7 +106,8 @@ impl CoordinatorPass<'_> {
             .await
     }
 
-    /// Fails if the claim has changed since the plan was made.
+    /// Sets annotations on a PersistentVolumeClaim. Fails if the claim has changed since the plan
+    /// was made.
     async fn annotate(&self, claim: &CoordinatorClaim, annotations: Value) -> Result<()> {
         let version = &claim.object["metadata"]["resourceVersion"];
         let patch =
@@ -133,7 +135,8 @@ impl CoordinatorPass<'_> {
         slot: &CoordinatorSlot,
         claim: &CoordinatorClaim,
     ) -> Result<()> {
-        // The request's id comes from the claim, so that each repetition gets the same node id.
+        // The request id is derived from the claim's UID, so that every retry gets the same
+        // coordinator id.
         let request_client_id =
             u64::from_str_radix(&object::digest(&claim.object["metadata"]["uid"]), 16);
         let request = v1::AddMemberRequest {
@@ -158,7 +161,8 @@ impl CoordinatorPass<'_> {
         match claim.id {
             None => self.assign_id(slot, claim, id).await,
             Some(known) if known == id => Ok(()),
-            // The cluster has forgotten the request, and the volume may already have the earlier id.
+            // The cluster has forgotten the earlier request and assigned a new id, but the volume
+            // may already contain the earlier id.
             Some(_) => self.retire_claim(claim, RetireReason::NoMember).await,
         }
     }
@@ -197,8 +201,8 @@ impl CoordinatorPass<'_> {
             .await?;
         self.delete_all(STATEFUL_SET, slot).await?;
         let Some(pod) = &slot.pod else { return Ok(()) };
-        // A lost worker never confirms the deletion. No proof is needed: the successor has another id
-        // and claim.
+        // Force the deletion, because an unreachable kubelet never confirms it. This is safe even
+        // if the pod still runs, since its successor has a different id and claim.
         let same =
             Preconditions { uid: Some(object::uid(&pod.object).into()), resource_version: None };
         let at_once = DeleteParams::default().grace_period(0).preconditions(same);

@@ -1,9 +1,9 @@
-//! What the operator knows of a Coordinator's nodes.
+//! The observed state of the coordinators that belong to a `Coordinator` resource.
 //!
-//! A slot is a name and a ClusterIP. Both stay when its node is replaced, so agents and routers keep
-//! their lists of nodes. The claim's annotations say which node the volume holds, and the Raft log says
-//! which nodes are members. The operator stores nothing else, so a Coordinator that is created again
-//! finds its cluster.
+//! A *slot* is a name and a ClusterIP. Both are kept when the slot's coordinator is replaced, so
+//! agents and routers need no new addresses. Annotations on each PersistentVolumeClaim record which
+//! coordinator the volume belongs to, and the Raft log records the members. The operator stores
+//! nothing else, so a recreated resource finds its existing cluster.
 
 use regent_core::id::Locality;
 use regent_rpc::convert::string_enums::NodeRole;
@@ -12,48 +12,54 @@ use serde_json::Value;
 
 use crate::object::{self, annotation, items, text};
 
-/// The label with the slot's name.
+/// Label with the name of the coordinator slot that an object belongs to.
 pub const SLOT: &str = "regent.example.org/node";
-/// Annotations of a claim: the node's id, and the claim's UID and the slot's address when the id was given.
+/// Claim annotation with the coordinator's id. The next two annotations record the claim's UID and
+/// the slot's address at the time the id was assigned.
 pub const NODE_ID: &str = "regent.example.org/node-id";
 pub const CLAIM_UID: &str = "regent.example.org/claim-uid";
 pub const ADDRESS: &str = "regent.example.org/address";
-/// The node was seen as a member. From then on it neither begins a cluster nor is added to one.
+/// Claim annotation that is set once the coordinator has been seen as a member. From then on it
+/// never bootstraps a cluster and is never added to one.
 pub const JOINED: &str = "regent.example.org/joined";
-/// Why no node uses the claim any more.
+/// Claim annotation with the reason why no coordinator may use the claim any more.
 pub const RETIRED: &str = "regent.example.org/retired";
-/// The annotation of a pod with the digest of the fields that it was made from.
+/// Pod annotation with the digest of the resource fields that the pod was created from.
 pub const INPUTS_DIGEST: &str = "regent.example.org/inputs";
-/// The id of the node that begins the cluster. The cluster gives out all other ids.
+/// Id of the coordinator that bootstraps the cluster. The cluster assigns all other ids.
 pub const BOOTSTRAP_ID: u64 = 1;
 
-/// Agents and routers reconnect to a restarted node within this time.
+/// Agents and routers reconnect to a restarted coordinator within this time.
 const SETTLED_AFTER_MS: u64 = 5_000;
-/// A follower that is further behind would delay commits if the majority needed it.
+/// Maximum number of Raft log entries that a caught-up follower may lag. A larger lag would delay
+/// commits if the majority needed that follower.
 const MAX_LAG_ENTRIES: u64 = 1_000;
-/// A pod is often unschedulable for a moment, until its volume exists.
+/// How long a pod may be unschedulable before that is reported. It is often briefly unschedulable
+/// until its volume exists.
 const SCHEDULED_WITHIN_SECONDS: i64 = 60;
 
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFacts {
     pub slots: Vec<CoordinatorSlot>,
-    /// Set if a leader has listed the members after a round among a majority.
+    /// The cluster's id. Set only if a leader listed the members after confirming its leadership
+    /// with a majority.
     pub cluster_id: Option<u64>,
-    /// Without a leader: an object which shows that a cluster has existed.
+    /// If no leader answered, describes an object that shows that a cluster existed before.
     pub earlier_data: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct CoordinatorSlot {
     pub name: String,
-    /// It is one of the first `spec.nodes`.
+    /// True if the slot is among the first `spec.nodes` slots.
     pub is_desired: bool,
-    /// Empty without a Service.
+    /// ClusterIP and gRPC port of the slot's Service. Empty if there is no Service.
     pub address: String,
     pub claim: Option<CoordinatorClaim>,
     pub has_stateful_set: bool,
     pub pod: Option<CoordinatorPod>,
-    /// Unknown without [`Facts::cluster_id`].
+    /// The slot's Raft membership as listed by the leader. `None` if it is not a member, or if no
+    /// leader answered.
     pub member: Option<v1::Member>,
     pub reported_status: Option<v1::NodeStatus>,
     pub knows_leader: bool,
@@ -71,12 +77,13 @@ pub struct CoordinatorClaim {
 #[derive(Clone, Debug, Default)]
 pub struct CoordinatorPod {
     pub object: Value,
-    /// Known once the pod is scheduled, which happens after its claim is bound.
+    /// Region, zone and host of the pod. Known once the pod is scheduled, which happens after its
+    /// claim is bound.
     pub locality: Option<Locality>,
     pub is_ready: bool,
     pub is_deleted: bool,
     pub is_outdated: bool,
-    /// Why it does not run, unless it is only starting.
+    /// The reason why the pod is not running. `None` if it is running or merely starting.
     pub failure: Option<String>,
 }
 
@@ -98,7 +105,7 @@ impl CoordinatorClaim {
 }
 
 impl CoordinatorPod {
-    /// `now` is in seconds since 1970.
+    /// Extracts the state of a pod from its Kubernetes object. `now` is in seconds since 1970.
     pub fn read(pod: &Value, workers: &[Value], inputs: &str, now: i64) -> Self {
         Self {
             locality: workers
@@ -142,7 +149,8 @@ fn failure(pod: &Value, now: i64) -> Option<String> {
 }
 
 impl CoordinatorSlot {
-    /// The claim from which a node may start.
+    /// Returns the slot's claim unless it is a copy of another volume, from which no coordinator
+    /// may start.
     pub fn usable_claim(&self) -> Option<&CoordinatorClaim> {
         self.claim.as_ref().filter(|it| !it.is_copy)
     }
@@ -181,21 +189,23 @@ impl CoordinatorSlot {
             && member.behind.is_some_and(|it| it <= MAX_LAG_ENTRIES)
     }
 
-    /// By the answers of the node and of the leader. The pod's readiness can be a minute old.
+    /// Returns true if the coordinator is a caught-up voter, according to itself and the leader.
+    /// The pod's readiness is not used, because it can be a minute old.
     pub fn is_healthy_voter(&self) -> bool {
         self.is_voter()
             && self.has_caught_up()
             && matches!(self.role(), NodeRole::Leader | NodeRole::Follower)
     }
 
-    /// The cluster can rely on this node while another one is taken away.
+    /// Returns true if the cluster can rely on this coordinator while another one is restarted or
+    /// removed.
     pub fn is_settled(&self) -> bool {
         self.is_healthy_voter()
             && self.pod.as_ref().is_some_and(|it| it.is_ready)
             && self.reported_status.as_ref().is_some_and(|it| it.uptime_ms >= SETTLED_AFTER_MS)
     }
 
-    /// A node that has joined runs on an empty volume.
+    /// Returns true if a coordinator that had joined the cluster is now running on an empty volume.
     pub fn is_wiped(&self) -> bool {
         let is_empty = |it: &v1::NodeStatus| {
             it.last_log == 0 && it.applied == 0 && it.uptime_ms >= SETTLED_AFTER_MS
@@ -215,7 +225,8 @@ impl ClusterFacts {
     }
 }
 
-/// A claim with data of an earlier cluster or of its databases. A restored claim may have lost its labels.
+/// Finds a claim with data of an earlier cluster or of its databases, and returns its description.
+/// Names are matched too, because a restored claim may have lost its labels.
 pub fn find_earlier_data(coordinator: &str, claims: &[Value]) -> Option<String> {
     let is_evidence = |object: &&Value| {
         let suffix =

@@ -1,4 +1,5 @@
-//! Reads the [facts](super::facts) from the API server and from the nodes.
+//! Collects the state of a `Coordinator` resource from the Kubernetes API server and from the
+//! coordinators themselves.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use crate::api::{CLAIM, POD, ResourceKind, SERVICE, STATEFUL_SET, WORKER};
 use crate::error::Result;
 use crate::object::{annotation, label};
 
-/// A node on a lost worker delays each pass by this time.
+/// Timeout of a request to a coordinator. An unreachable coordinator delays each reconciliation by
+/// this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl CoordinatorPass<'_> {
@@ -50,7 +52,7 @@ impl CoordinatorPass<'_> {
                 .iter()
                 .filter(|it| annotation(it, RETIRED).is_empty())
                 .map(CoordinatorClaim::read);
-            // A copy beside its original must not displace it.
+            // Prefer the original claim if a copy of it exists too.
             let claim = in_use.min_by_key(|it| (it.is_copy, it.id.is_none()));
             facts.slots.push(CoordinatorSlot {
                 is_desired: number <= self.coordinator.spec.nodes,
@@ -119,11 +121,13 @@ async fn status(client: &Client, slot: &CoordinatorSlot) -> Option<v1::StatusRes
     let id = slot.claim.as_ref()?.id?;
     let asked = method::STATUS.call(channel_to(client, &slot.address)?, &v1::StatusRequest {});
     let answer = timeout(REQUEST_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
-    // An open connection may still lead to the slot's previous node.
+    // Check the id, because an open connection may still lead to the slot's previous coordinator.
     (answer.node.as_ref()?.id == id).then_some(answer)
 }
 
-/// `None` while a removal is not committed: the next leader could undo it, and would need the volume.
+/// Lists the Raft members. Returns `None` if the leader does not answer, or while a removal is
+/// uncommitted, because the next leader could undo the removal and would then need that member's
+/// volume.
 async fn members(client: &Client, leader: &str) -> Option<v1::ListMembersResponse> {
     let asked = method::LIST_MEMBERS.call(channel_to(client, leader)?, &v1::ListMembersRequest {});
     let list = timeout(REQUEST_TIMEOUT, asked).await.ok()?.ok()?.into_inner();

@@ -1,4 +1,5 @@
-//! The operator's clients of the nodes. A client is kept until its certificate or its endpoints change.
+//! Caches the operator's RPC clients for the coordinators. A client is reused until its TLS
+//! certificate or its endpoints change.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -16,19 +17,21 @@ use crate::controller::OperatorContext;
 use crate::error::{Error, Result};
 use crate::{guards, object};
 
-/// A client that is unused for this long is dropped, such as that of a deleted Coordinator.
+/// A client that is unused for this long is dropped, for example after its `Coordinator` resource
+/// was deleted.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A Coordinator whose cluster has formed.
+/// A connection to the coordinators of a `Coordinator` resource whose cluster has formed.
 pub struct CoordinatorLink {
-    /// It has the role `operator`, so it can neither approve nor change the members.
+    /// A client with the role `operator`, which can neither grant approvals nor change the Raft
+    /// membership.
     pub client: Client,
     pub endpoints: Vec<String>,
     pub trust_domain: String,
     pub coordinator: Coordinator,
 }
 
-/// The clients by their SPIFFE URIs.
+/// The cached RPC clients, keyed by their SPIFFE URIs.
 #[derive(Default)]
 pub struct ClientCache(Mutex<BTreeMap<String, CachedClient>>);
 

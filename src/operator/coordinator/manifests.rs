@@ -1,4 +1,5 @@
-//! The objects of a node, and the pod that nodes, routers and command lines have in common.
+//! Builds the Kubernetes objects of a coordinator, and the pod template that coordinators, routers
+//! and CLI pods share.
 
 use std::net::SocketAddr;
 
@@ -11,15 +12,16 @@ use crate::certificates::{self, DIRECTORY};
 use crate::error::{Error, Result};
 use crate::{object, workload};
 
-/// The component label of nodes.
+/// Component label of coordinator pods and their objects.
 pub const COORDINATOR_COMPONENT: &str = "node";
 const GRPC_PORT: u16 = 7400;
 /// Plain HTTP, for probes and metrics.
 pub const MONITOR_PORT: u16 = 7402;
-/// The user `regent` of the image.
+/// User id of `regent` in the container image.
 const USER_ID: u32 = 7400;
 
-/// A pod restarts when this changes. It covers only fields of the resource, so a new operator restarts none.
+/// Returns the digest of the settings whose change restarts a coordinator's pod. It covers only
+/// fields of the resource, so upgrading the operator restarts no pod.
 pub fn inputs_digest(of: &Coordinator, image: &str) -> String {
     object::digest(&object::without_nulls(json!([image, of.spec.resources, of.spec.pod_template])))
 }
@@ -33,7 +35,7 @@ pub fn ip(address: &str) -> Option<String> {
     address.parse::<SocketAddr>().ok().map(|it| it.ip().to_string())
 }
 
-/// All interfaces, in the IP family of `address`.
+/// Returns the listen address for all interfaces, in the IP family of `address`.
 pub fn wildcard_address(address: &str, port: u16) -> String {
     format!("{}:{port}", if address.starts_with('[') { "[::]" } else { "0.0.0.0" })
 }
@@ -44,7 +46,8 @@ fn labels(of: &Coordinator, slot: &CoordinatorSlot) -> Value {
     labels
 }
 
-/// It has no owner, because the Raft log on the kept claims names its ClusterIP.
+/// Builds a slot's Service. It has no owner and so outlives the resource, because the Raft log on
+/// the retained volumes refers to its ClusterIP.
 pub fn service(of: &Coordinator, slot: &CoordinatorSlot, address: &str) -> Value {
     json!({
         "metadata": { "name": slot.name, "labels": labels(of, slot) },
@@ -64,12 +67,14 @@ pub fn claim(of: &Coordinator, slot: &CoordinatorSlot, existing: &[Value]) -> Va
     workload::claim(json!({ "name": name, "labels": labels(of, slot) }), &of.spec.storage)
 }
 
-/// A member's locality is fixed, and its pod may move to another worker of the volume's zone.
+/// Returns the slot's region and zone without the host, because a member's locality is fixed while
+/// its pod may move to another host in the volume's zone.
 pub fn locality(slot: &CoordinatorSlot) -> Locality {
     Locality { host: String::new(), ..slot.locality().cloned().unwrap_or_default() }
 }
 
-/// The claim owns it. So a restored claim of the same name finds no configuration, also without the operator.
+/// Builds a coordinator's ConfigMap. The claim owns it, so a restored claim with the same name
+/// finds no configuration, even while the operator is down.
 pub fn config_map(
     of: &Coordinator,
     slot: &CoordinatorSlot,
@@ -94,7 +99,8 @@ pub fn config_map(
             "trust_domain": of.trust_domain(),
         },
     });
-    // The founder loses the list once it has joined. With it, an emptied volume would begin a second cluster.
+    // `initial_members` is dropped once the first coordinator has joined. Otherwise an emptied
+    // volume would bootstrap a second cluster.
     if claim.id == Some(BOOTSTRAP_ID) && !claim.has_joined {
         let Locality { region, zone, .. } = locality(slot);
         node["initial_members"] = json!([{
@@ -159,7 +165,8 @@ pub fn stateful_set(
     workload::stateful_set(metadata, labels(of, slot), template)
 }
 
-/// Completes a pod of one container: the certificate of the workload `name`, `restricted`, and `podTemplate`.
+/// Completes the template of a single-container pod with the TLS certificate of the workload
+/// `name`, the `restricted` security settings, and the resource's `podTemplate`.
 pub fn pod(of: &Coordinator, name: &str, labels: Value, mut spec: Value) -> Value {
     let push = |list: &mut Value, item| *list = [object::items(list, ""), &[item]].concat().into();
     let secret = json!({ "secretName": certificates::secret_name(name), "defaultMode": 0o440 });
@@ -179,7 +186,8 @@ pub fn pod(of: &Coordinator, name: &str, labels: Value, mut spec: Value) -> Valu
     template
 }
 
-/// Pods without a volume. Those of a lost worker are replaced without the usual delay of five minutes.
+/// Builds a Deployment for pods without a persistent volume. Pods on an unreachable Kubernetes node
+/// are replaced after 10 s instead of the default five minutes.
 pub fn deployment(metadata: Value, selector: Value, replicas: u32, mut template: Value) -> Value {
     let mut tolerations = object::items(&workload::tolerations(), "").to_vec();
     tolerations.iter_mut().for_each(|it| it["tolerationSeconds"] = 10.into());

@@ -1,4 +1,6 @@
-//! The kind `Coordinator`. A [`pass`] runs [`gather`], [`plan`], [`act`] and [`status`].
+//! Reconciles the `Coordinator` resource, which describes a Raft cluster of coordinators. Each
+//! reconciliation (`pass`) reads the current state (`gather`), chooses the next steps (`plan`),
+//! executes them (`act`) and updates the resource's `status`.
 
 mod act;
 mod facts;

@@ -1,4 +1,5 @@
-//! One reconciliation of a Coordinator. A part that fails does not keep the others from running.
+//! Runs one reconciliation of a `Coordinator` resource. A part that fails does not prevent the
+//! independent parts from running.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::object::{annotation, is_deleted};
 use crate::volume::{self, ResizeBlocker};
 use crate::{guards, router};
 
-/// Pauses between passes. The state of the nodes is no object that the operator could watch.
+/// Delay between reconciliations while a change is in progress. The operator must poll, because the
+/// coordinators' state is not a Kubernetes object that it could watch.
 const BUSY_INTERVAL: Duration = Duration::from_millis(700);
 const IDLE_INTERVAL: Duration = Duration::from_secs(4);
 
@@ -27,7 +29,7 @@ pub struct CoordinatorPass<'a> {
     pub kube: &'a Kube,
     pub object: &'a Value,
     pub coordinator: &'a Coordinator,
-    /// The image that the nodes should run.
+    /// The container image that the coordinators should run.
     pub image: String,
 }
 
@@ -66,7 +68,7 @@ pub async fn reconcile(context: &OperatorContext, kube: &Kube, object: &Value) -
     }
     if has_services && has_asked && !coordinator.spec.paused {
         pass.reconcile_slots(&facts, &mut outcome).boxed().await;
-        // A new image reaches these pods only after it has worked for all nodes.
+        // Routers and CLI pods get a new image only after it has worked for all coordinators.
         if let (Some(image), Some(endpoints)) = (&status.image, &status.endpoints) {
             outcome
                 .record_result(router::deploy(kube, coordinator, image, endpoints).boxed().await);
@@ -97,7 +99,8 @@ impl CoordinatorPass<'_> {
             .await
     }
 
-    /// A deleted Service gets its ClusterIP back. If that is taken, the plan replaces the node.
+    /// Applies each slot's Service. A deleted Service is recreated with its former ClusterIP. If
+    /// that address is taken, the Service gets a new one and the coordinator is later replaced.
     async fn apply_services(&self, facts: &mut ClusterFacts) -> Result<()> {
         for slot in facts.slots.iter_mut().filter(|it| it.is_desired || it.claim.is_some()) {
             let recorded = slot.claim.as_ref().map_or("", |it| annotation(&it.object, ADDRESS));
@@ -140,7 +143,8 @@ impl CoordinatorPass<'_> {
         }
     }
 
-    /// The pod is scheduled first, because its zone is part of the membership. It starts with its ConfigMap.
+    /// Applies a slot's certificate, ConfigMap and StatefulSet. The pod is scheduled before it has
+    /// an id, because its zone is part of the membership, and it starts once its ConfigMap exists.
     async fn apply_slot(&self, facts: &ClusterFacts, slot: &CoordinatorSlot) -> Result<()> {
         let Some(claim) = slot.usable_claim() else { return Ok(()) };
         if let Some(id) = claim.id {

@@ -1,8 +1,10 @@
-//! The next steps for the nodes of a Coordinator. Each step is safe to repeat.
+//! Chooses the next steps for the coordinators of a `Coordinator` resource. Each step is safe to
+//! repeat.
 //!
-//! The first node begins the cluster alone, and each other node joins it. So creation, scaling and
-//! replacement take one path. A lost member is removed before its successor is added, because both have
-//! the same address. Silence never replaces a node.
+//! The first coordinator bootstraps the cluster alone and every other one joins it, so creation,
+//! scaling and replacement share one code path. A lost member is removed before its successor is
+//! added, because both have the same address. A coordinator is never replaced merely because it is
+//! unreachable.
 
 use super::facts::{ClusterFacts, CoordinatorClaim, CoordinatorSlot};
 use super::resource::MIN_COORDINATORS;
@@ -11,10 +13,10 @@ use regent_rpc::convert::string_enums::NodeRole;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotStep {
     CreateClaim,
-    /// Let the node begin a cluster.
+    /// Let this coordinator bootstrap a new cluster.
     Found,
-    /// Ask the leader for an id. Only that leader remembers the addition, so this repeats until the node
-    /// joins.
+    /// Request an id from the Raft leader. Only that leader remembers the addition, so the request
+    /// is repeated until the coordinator joins.
     Add,
     MarkJoined,
     Promote,
@@ -22,9 +24,9 @@ pub enum SlotStep {
     Restart,
     /// Keep the claim, but never use it again.
     Retire(RetireReason),
-    /// Delete the claim of a node that has left a smaller cluster.
+    /// Delete the claim of a coordinator that was removed by scaling down.
     DeleteClaim,
-    /// Delete the pod of a node that must never run again.
+    /// Delete the pod of a coordinator that must never run again.
     Stop,
     DeleteService,
 }
@@ -38,7 +40,8 @@ pub enum RetireReason {
     Deleted,
 }
 
-/// At most one of the steps changes the voters or restarts a node.
+/// Returns the next step for each slot that needs one. At most one of the steps changes the voters
+/// or restarts a coordinator.
 pub fn plan(facts: &ClusterFacts) -> Vec<(&CoordinatorSlot, SlotStep)> {
     let all = facts.slots.iter().filter_map(|slot| Some((slot, next_step(facts, slot)?)));
     let (exclusive, mut steps): (Vec<_>, Vec<_>) = all.partition(|(_, step)| {
@@ -52,8 +55,9 @@ pub fn plan(facts: &ClusterFacts) -> Vec<(&CoordinatorSlot, SlotStep)> {
     steps
 }
 
-/// An outdated node keeps its template until its turn. A bad image must not reach a second node that
-/// restarts.
+/// Returns true if the slot's StatefulSet may get the current pod template. An outdated coordinator
+/// keeps its old template until its turn, so that a bad image cannot reach a second coordinator
+/// that happens to restart.
 pub fn can_update_template(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     !slot.has_stateful_set
         || slot
@@ -131,7 +135,9 @@ fn retire_reason(slot: &CoordinatorSlot, claim: &CoordinatorClaim) -> Option<Ret
     }
 }
 
-/// Nodes that have not joined do not count: their pods may wait for a restart with another affinity.
+/// Returns true if enough other voters exist and all are healthy, so that this coordinator can be
+/// restarted or removed. Coordinators that have not joined are ignored, because their pods may be
+/// waiting for a restart with a different affinity.
 fn can_spare(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     let mut others = facts.slots.iter().filter(|it| it.name != slot.name && it.is_voter());
     others.clone().count() >= MIN_COORDINATORS - 1
@@ -153,6 +159,7 @@ fn may_restart(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     }
     let is_new = slot.claim.as_ref().is_some_and(|it| !it.has_joined);
     let is_down = slot.reported_status.is_none() && (is_new || pod.failure.is_some());
-    // A deleted claim would vanish with its pod.
+    // Do not restart a pod whose claim is being deleted, because the claim would disappear with the
+    // pod.
     slot.claim.as_ref().is_some_and(|it| !it.is_deleted) && (is_down || can_spare(facts, slot))
 }

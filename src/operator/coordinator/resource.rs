@@ -1,4 +1,4 @@
-//! The resource `Coordinator`, and the names and labels that follow from it.
+//! Defines the `Coordinator` custom resource, and the object names and labels derived from it.
 
 use kube::CustomResource;
 use schemars::JsonSchema;
@@ -12,7 +12,8 @@ use crate::postgres::resource::Resources;
 use crate::workload::{PodTemplate, Storage};
 
 pub const MIN_COORDINATORS: usize = 3;
-/// An agent may know only the first three nodes. Each majority of five has one of them.
+/// Maximum cluster size. An agent may know only the first three coordinators, and every majority of
+/// five includes one of those.
 pub const MAX_COORDINATORS: usize = 5;
 const DURATION: &str = "^[1-9][0-9]{0,4}[hms]$";
 
@@ -204,7 +205,7 @@ impl Coordinator {
         self.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// The name of one of its objects.
+    /// Returns the name of one of this resource's Kubernetes objects, formed by appending `suffix`.
     pub fn object_name(&self, suffix: &str) -> String {
         format!("{}-{suffix}", self.name())
     }
@@ -221,7 +222,7 @@ impl Coordinator {
         json!({ MANAGED_BY: OPERATOR, COORDINATOR_LABEL: self.name(), COMPONENT: component })
     }
 
-    /// Whether the object has [`Self::labels`].
+    /// Returns true if the object is labelled as the given component of this resource.
     pub fn is_component(&self, component: &str, object: &Value) -> bool {
         object::label(object, COORDINATOR_LABEL) == self.name()
             && object::label(object, COMPONENT) == component
@@ -235,7 +236,7 @@ impl Coordinator {
         )
     }
 
-    /// The metadata of an object that is deleted with the Coordinator.
+    /// Returns the metadata for an object that is deleted together with this resource.
     pub fn owned_metadata(&self, component: &str, name: &str) -> Value {
         json!({ "name": name, "labels": self.labels(component), "ownerReferences": [self.owner_reference()] })
     }

@@ -1,4 +1,5 @@
-//! The status of a Coordinator, from the answers of its nodes.
+//! Computes the status and conditions of a `Coordinator` resource from what its coordinators
+//! report.
 
 use regent_rpc::convert::string_enums::NodeRole;
 use serde_json::Value;
@@ -14,15 +15,15 @@ use crate::router::ROUTER;
 /// The reason and the message of a condition.
 type ReasonAndMessage = (&'static str, String);
 
-/// What a pass has found beside the facts of the nodes.
+/// The results of one reconciliation that the status needs in addition to the coordinators' state.
 #[derive(Default)]
 pub struct PassOutcome {
     pub is_paused: bool,
     pub stalled: Option<ReasonAndMessage>,
     pub waiting_for: Option<String>,
-    /// A claim keeps a former value of `storage`.
+    /// Message about a `storage` change that could not be applied to an existing claim.
     pub unapplied: Option<String>,
-    /// Those of the routers and the command lines.
+    /// The Deployments of the routers and the CLI pods.
     pub deployments: Vec<Value>,
 }
 
@@ -31,7 +32,8 @@ impl PassOutcome {
         self.stalled.get_or_insert((reason, message));
     }
 
-    /// Keeps an error for the conditions. A refusal needs a person, and other errors pass.
+    /// Returns the result's value, or records its error for the conditions. A refusal marks the
+    /// resource as stalled, because someone must fix it. Other errors are treated as transient.
     pub fn record_result<T>(&mut self, result: Result<T>) -> Option<T> {
         if let Err(error) = &result {
             let message = error.to_string();
@@ -94,7 +96,8 @@ pub fn conditions(facts: &ClusterFacts, status: &Status, outcome: &PassOutcome) 
     let work =
         pending_work(facts, outcome).filter(|_| !outcome.is_paused).map(|it| ("Progressing", it));
     let paused = outcome.is_paused.then(|| ("Paused", "spec.paused is set".to_owned()));
-    // The operator may be the one that is cut off.
+    // If no coordinator answers, report `Unknown`, because the operator itself may be the one that
+    // is partitioned.
     let is_known =
         facts.count(|it| it.reported_status.is_some()) > 0 || status.cluster_id.is_none();
     let unless = |kind, good, finding: Option<ReasonAndMessage>| match finding {
@@ -185,7 +188,7 @@ fn unprotected_reason(facts: &ClusterFacts, outcome: &PassOutcome) -> Option<Rea
     })
 }
 
-/// Why the nodes cannot find a majority again.
+/// Returns the reason why the coordinators cannot regain a majority by themselves, if there is one.
 fn quorum_loss_reason(facts: &ClusterFacts) -> Option<ReasonAndMessage> {
     let evidence = facts.earlier_data.as_ref()?;
     for slot in &facts.slots {

@@ -1,4 +1,5 @@
-//! The plan and the status of a Coordinator, on made-up facts.
+//! Tests the reconciliation plan and the status of a `Coordinator` resource, using synthetic
+//! cluster state.
 #![allow(clippy::unwrap_used)]
 
 use regent_core::id::Locality;

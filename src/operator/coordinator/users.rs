@@ -1,6 +1,7 @@
-//! Idle pods in which people run `regent` and its console, each with one certificate.
+//! Deploys idle pods in which users run the `regent` CLI and its console, each pod with one user's
+//! TLS certificate.
 //!
-//! A forwarded port is not enough for the command line, because it follows the leader to its ClusterIP.
+//! Port forwarding is not enough, because the CLI follows redirects to the Raft leader's ClusterIP.
 
 use serde_json::{Value, json};
 
@@ -10,7 +11,7 @@ use crate::certificates::{self, CertificateRequest, DIRECTORY};
 use crate::error::Result;
 use crate::object;
 
-/// The component label of these pods.
+/// Component label of the CLI pods.
 pub const CLI: &str = "cli";
 
 pub async fn deploy(

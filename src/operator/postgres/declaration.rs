@@ -1,4 +1,5 @@
-//! From the resource to the service's declaration. The core judges it, here and again at the nodes.
+//! Converts a `Postgres` resource into the service declaration that is sent to the coordinators.
+//! The declaration is validated here, and again by the coordinators with the same code.
 
 use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::{
@@ -11,7 +12,8 @@ use super::plan::PlanItem;
 use super::policy;
 use super::resource::{Spec, backup, catalog, source};
 
-/// For `kubectl exec` and for the backup program. Only the pod reaches the socket.
+/// The `pg_hba.conf` line for `kubectl exec` and the backup program. The Unix socket is reachable
+/// only from within the pod.
 pub const LOCAL_ACCESS: &str = "local all postgres peer";
 const PRIORITY: u32 = 100;
 
@@ -33,15 +35,16 @@ fn instance(name: &str, address: String, locality: Locality) -> Option<InstanceS
     Some(InstanceSpec { name: name.parse().ok()?, locality, address, priority: PRIORITY })
 }
 
-/// The declaration of a resource, still without instances. The error names each field with its fix.
+/// Builds and validates a resource's declaration, still without instances. The error lists each
+/// invalid field with its fix.
 ///
-/// The nodes judge what depends on the workers or on their own timing.
+/// Checks that depend on pod placement or on the coordinators' timing are left to the coordinators.
 pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
     let mut policy = policy::read(&spec.policy)?;
     policy.follow = spec.external_primary().map(|it| Box::new(it.to_follow_policy()));
     let given = spec.postgresql.clone().unwrap_or_default();
     let parameters = given.parameters.into_iter().flatten();
-    // The agent's file has this one.
+    // `requests_logical_wal` is left out, because it is set in the agent's configuration file.
     let parameters =
         parameters.filter(|it| it.0 != "wal_level" || spec.requests_logical_wal().is_none());
     let settings = ServiceSettings {
@@ -77,8 +80,9 @@ pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String>
     }
 }
 
-/// An agent gets no session if the ttl is too short for its budget. So a shorter ttl waits until the
-/// agents report a budget that fits, and a larger budget waits for its ttl: see [`fence_budget_ms`].
+/// Checks that the lease TTL leaves enough time for fencing, because an agent gets no session
+/// otherwise. A shorter TTL therefore waits until the agents report a fencing budget that fits.
+/// Conversely, `fence_budget_ms` holds back a larger budget until its TTL is declared.
 pub fn ttl_problem(
     ttl_ms: u64,
     spec: &Spec,
@@ -102,7 +106,9 @@ pub fn ttl_problem(
     })
 }
 
-/// The budget for the agents' files. `None` is the agent's default, which each declared ttl allows.
+/// Returns the fencing budget for the agents' configuration files: the requested one if the
+/// declared TTL allows it, or else one that an agent already uses. `None` means the agent's
+/// default, which every declared TTL allows.
 pub fn fence_budget_ms(spec: &Spec, timing: &Timing, nodes: &ReportedServiceState) -> Option<u64> {
     let fits = |budget_ms: &u64| {
         nodes.spec().is_none_or(|it| it.policy.ttl_ms >= timing.min_ttl_ms(*budget_ms))
@@ -112,11 +118,11 @@ pub fn fence_budget_ms(spec: &Spec, timing: &Timing, nodes: &ReportedServiceStat
         .find(fits)
 }
 
-/// The declarations to try, the complete one first. The others leave out a part that the nodes may
-/// refuse: the removal of retired instances, or the resource's changes. So no refusal keeps a
-/// replacement from joining.
+/// Returns the declarations to try in order, the complete one first. The fallbacks omit a part that
+/// the coordinators may refuse (the removal of retired instances, or the resource's changes), so
+/// that no refusal keeps a replacement instance from joining.
 ///
-/// The flag tells whether a declaration has the resource's changes.
+/// Each flag is true if the declaration includes the resource's changes.
 pub fn declarations_to_try(
     desired: Option<&Declaration>,
     instances: &[ObservedInstance],
@@ -144,7 +150,8 @@ pub fn declarations_to_try(
     all
 }
 
-/// The resource has no fields for single instances, so their stored weights and settings stay.
+/// Returns `base` with these instances. Stored per-instance read weights and settings are
+/// preserved, because the resource has no fields for them.
 pub fn with_instances(
     base: &Declaration,
     instances: Vec<InstanceSpec>,
@@ -160,7 +167,8 @@ pub fn with_instances(
     (ServiceSpec { instances, ..spec }, settings)
 }
 
-/// A new instance is declared when its pod has a worker. A pod that is away keeps its locality.
+/// Returns the declaration of an instance, or `None` for a new instance whose pod is not scheduled
+/// yet. An existing instance keeps its stored locality while its pod is missing.
 pub fn instance_spec(one: &ObservedInstance, stored: Option<&ServiceSpec>) -> Option<InstanceSpec> {
     let Some(mut declared) = stored.and_then(|it| it.instance(&one.name.parse().ok()?)).cloned()
     else {
@@ -168,7 +176,8 @@ pub fn instance_spec(one: &ObservedInstance, stored: Option<&ServiceSpec>) -> Op
     };
     declared.address = one.address.clone().unwrap_or(declared.address);
     if let Some(now) = &one.locality {
-        // Another worker of the same zone is not worth a request to the approvers.
+        // If changes require approval, a move to another host in the same zone is not worth an
+        // approval request.
         let is_near =
             (&now.region, &now.zone) == (&declared.locality.region, &declared.locality.zone);
         if !(is_near && stored.is_some_and(|it| it.policy.approvals.is_guarded())) {

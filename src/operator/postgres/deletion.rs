@@ -1,8 +1,8 @@
-//! The deletion of a `Postgres`, and the field `stopped`: the pods stop in order, and all that a new
-//! start needs stays.
+//! Handles the deletion of a `Postgres` resource and its `spec.stopped` field.
 //!
-//! That is the claims, the passwords, and the declaration. The nodes thus still know which instances have
-//! each acknowledged write.
+//! In both cases the pods stop in order, and everything needed for a later start is kept: the
+//! volume claims, the passwords and the declaration. The coordinators thus still know which
+//! instances have every acknowledged write.
 
 use regent_core::id::ServiceName;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use crate::coordinator;
 use crate::error::{Error, Result};
 use crate::object::{INSTANCE_LABEL, ROLE_LABEL, has_finalizer, items, label, name, text, uid};
 
-/// Returns whether the object has changed.
+/// Adds or removes the operator's finalizer, and returns whether the object changed.
 pub async fn set_finalizer(
     kube: &Kube,
     kind: ResourceKind,
@@ -37,14 +37,16 @@ pub async fn finalize(
         return Ok(());
     }
     let objects = read_objects(kube, owner).await?;
-    // After `--cascade=orphan` the database goes on.
+    // After `kubectl delete --cascade=orphan` the StatefulSets have no owner, and the database
+    // keeps running.
     if objects.stateful_sets.iter().all(|it| !items(it, "/metadata/ownerReferences").is_empty()) {
         let now = jiff::Timestamp::now();
         let deleted_at = text(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
         let may_wait = now.duration_since(deleted_at).as_secs() < TERMINATION_GRACE_S;
         let stops =
             stop_pods((context, kube, owner), &objects, PAUSE_WHILE_DELETED, may_wait).await?;
-        // The lease outlasts the pod, and `regent services delete` is refused until it ends.
+        // Wait for the primary's lease, which outlasts its pod, because `regent services delete` is
+        // refused until it expires.
         let unknown = |error: Error| {
             tracing::warn!(%error, "cannot read the primary's lease; not waiting for it to expire");
             false
@@ -65,7 +67,8 @@ pub async fn finalize(
     context.guards.update(kube).await
 }
 
-/// Returns whether it waits for the end of a pod.
+/// Pauses the service and deletes its StatefulSets, the primary's first. Returns true while a pod
+/// has yet to terminate.
 async fn stop_pods(
     (context, kube, owner): (&OperatorContext, &Kube, PostgresOwner<'_>),
     objects: &ServiceObjects,
@@ -73,12 +76,14 @@ async fn stop_pods(
     may_wait: bool,
 ) -> Result<bool> {
     let now = jiff::Timestamp::now();
-    // The pod of a dead worker never ends. The time of a pod's deletion is the end of its grace.
+    // A pod on a dead host never terminates, so wait only until its `deletionTimestamp`, which
+    // marks the end of its grace period.
     let may_end =
         |pod: &Value| text(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now;
     let is_awaited = |it: &&Value| may_wait && !label(it, INSTANCE_LABEL).is_empty() && may_end(it);
     let awaited: Vec<_> = objects.pods.iter().filter(is_awaited).collect();
-    // Otherwise the nodes would answer the primary's stop with a switchover.
+    // Pause the service first. Otherwise the coordinators would react to the primary's shutdown
+    // with a switchover.
     let pause = async {
         let link = coordinator::connect(context, kube, text(owner.0, "/spec/coordinator")).await?;
         let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
@@ -99,7 +104,8 @@ async fn stop_pods(
     Ok(!awaited.is_empty())
 }
 
-/// For `spec.stopped`.
+/// Implements `spec.stopped` by scaling the Deployments to zero and stopping the instances. Returns
+/// `None` once no pod is left to wait for.
 pub async fn stop(
     context: &OperatorContext,
     pass: &Reconciliation<'_>,

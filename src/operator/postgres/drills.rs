@@ -1,4 +1,5 @@
-//! The field `drills`: its schema, and the schedule that each entry becomes.
+//! Defines the `spec.drills` field of a `Postgres` resource, and converts each entry into a drill
+//! schedule for the coordinators.
 
 use regent_rpc::pb::v1;
 use schemars::JsonSchema;
@@ -7,7 +8,8 @@ use serde_json::json;
 
 use crate::object::{digest, without_nulls};
 
-/// The reason of each schedule that the operator has added begins so. It leaves other schedules alone.
+/// Prefix of the reason of every schedule that the operator added. The operator leaves other
+/// schedules alone.
 const REASON_PREFIX: &str = "spec.drills ";
 
 /// The keys are those of the file that `regent drill template` prints.
@@ -72,7 +74,8 @@ struct Guards {
 }
 
 impl Drill {
-    /// The nodes fill in defaults, so the reason has a digest by which a change is noticed.
+    /// Converts the drill into a schedule. Its reason contains a digest of the drill for detecting
+    /// changes, because the coordinators fill in defaults that prevent a direct comparison.
     fn schedule(&self, service: &str) -> v1::WindowSpec {
         let (Self { name, every_days, window, steps, targets, guards }, number) =
             (self.clone(), |it: Option<i64>| it.map(i64::unsigned_abs));
@@ -111,8 +114,8 @@ impl Drill {
     }
 }
 
-/// The schedules to add, and the numbers of those to remove. A new schedule replaces the one of its name,
-/// and keeps the time of its last run.
+/// Returns the schedules to add and the ids of those to remove. A new schedule replaces the one
+/// with the same name, and inherits the time of its last run.
 pub fn schedule_changes(
     service: &str,
     desired: &[Drill],

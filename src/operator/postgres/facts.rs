@@ -1,6 +1,8 @@
-//! What Kubernetes and the nodes say about one service, joined by instance.
+//! The observed state of one PostgreSQL service, as Kubernetes and the coordinators report it,
+//! joined by instance.
 //!
-//! Roles and health come only from the nodes. Kubernetes tells where a pod runs, and why it does not.
+//! Roles and health come only from the coordinators. Kubernetes only shows where a pod runs, or why
+//! the pod cannot run.
 
 use regent_core::id::Locality;
 use regent_core::role::condition::ConditionKind;
@@ -19,7 +21,8 @@ use crate::object::{
     self, COORDINATOR_LABEL, POSTGRES_LABEL, annotation, is_deleted, items, label, name, text,
 };
 
-/// The objects of one service, and the workers of its pods.
+/// The Kubernetes objects of one service, and the Kubernetes nodes (`workers`) on which its pods
+/// run.
 #[derive(Default)]
 pub struct ServiceObjects {
     pub pods: Vec<Value>,
@@ -43,7 +46,7 @@ impl ServiceObjects {
         find_by_name(&self.services, service)?["spec"]["clusterIP"].as_str()
     }
 
-    /// Whether a Service leads to the pod of this instance, and to no other.
+    /// True if the Kubernetes Service routes to the pod of `instance` and to no other pod.
     pub fn routes_only_to(&self, service: &str, instance: &str) -> bool {
         let endpoints =
             find_by_name(&self.endpoint_slices, service).map(|it| items(it, "/endpoints"));
@@ -54,31 +57,36 @@ impl ServiceObjects {
             && !self.endpoint_slices.iter().any(|it| crate::router::is_foreign_slice(it, service))
     }
 
-    /// Whether the claim of an instance is another one than it has served on.
+    /// True if the instance's PersistentVolumeClaim is not the one on which it last served, for
+    /// example after a volume restore.
     pub fn has_new_claim(&self, member: &InstanceRecord) -> bool {
         let both = member.claim.as_ref().zip(find_by_name(&self.claims, &member.name));
         both.is_some_and(|(known, claim)| known != object::uid(claim))
     }
 
-    /// The major version that the init containers have read from their data directories.
+    /// Returns the highest PostgreSQL major version that an init container has read from its data
+    /// directory, or `None` if none has reported one.
     pub fn major_version(&self) -> Option<u32> {
         let inits = self.pods.iter().filter_map(|pod| container_status(pod, "init"));
         inits.filter_map(|it| text(it, "/state/terminated/message").trim().parse().ok()).max()
     }
 }
 
-/// The service at the nodes. All is empty if it is not declared.
+/// The state of the service as the coordinators report it. All fields are empty if the service is
+/// not declared.
 #[derive(Clone, Default)]
 pub struct ReportedServiceState {
     pub declared: Option<(ServiceSpec, ServiceSettings)>,
     pub revision: u64,
-    /// It has had a primary in this life of the nodes.
+    /// True if the service has had a primary in the current incarnation of the coordinator cluster.
     pub is_established: bool,
     pub role: v1::Role,
     pub health: v1::ServiceHealth,
     pub instance_views: Vec<v1::InstanceView>,
     pub operation: Option<v1::Operation>,
+    /// The latest maintenance operation, such as a rolling restart.
     pub work: Option<v1::Work>,
+    /// The state of replication from an external primary (one that Regent does not manage), if any.
     pub external_primary: Option<v1::Outside>,
     pub cutover: Option<v1::Cutover>,
 }
@@ -96,7 +104,7 @@ impl ReportedServiceState {
         self.cutover.as_ref().filter(|it| it.state == "open")
     }
 
-    /// It follows an outside primary.
+    /// True if the service replicates from an external primary and has not yet taken over from it.
     pub fn follows_external_primary(&self) -> bool {
         self.external_primary.as_ref().is_some_and(|it| !it.taken)
     }
@@ -117,14 +125,16 @@ impl ReportedServiceState {
         self.role.instances.iter().find(|it| it.instance == instance)
     }
 
-    /// As the agents report them.
+    /// Returns the fence budgets that the agents report: the longest time that killing PostgreSQL
+    /// may take on each instance.
     pub fn fence_budgets_ms(&self) -> impl Iterator<Item = u64> {
         let seen =
             self.instance_views.iter().filter_map(|it| it.fact.as_ref()?.observation.as_ref());
         seen.map(|it| it.fence_budget_ms).filter(|it| *it > 0)
     }
 
-    /// The obstacle that the nodes' stop check finds for an instance.
+    /// Returns the reason why the coordinators consider it unsafe to stop `instance` now, or `None`
+    /// if they report none.
     pub fn stop_blocker(&self, instance: &str) -> Option<&str> {
         let found = self.health.instances.iter().find(|it| it.name == instance)?;
         found.stop_why.as_ref().filter(|_| found.stop() == Stop::Waits).map(|why| &*why.text)
@@ -138,13 +148,15 @@ impl ReportedServiceState {
         self.health.problems.iter().find(|it| it.code == code)
     }
 
-    /// The first problem of the leader's list, with its next step.
+    /// Describes the first health problem that the Raft leader reports, with the suggested fix. The
+    /// text is empty if there is no problem.
     pub fn describe_first_problem(&self) -> String {
         self.health.problems.first().map(describe_problem).unwrap_or_default()
     }
 }
 
-/// The stage of a cutover, with the last words of the instances that it waits for.
+/// Describes the current phase of a cutover (a restore or upgrade), with the latest status of each
+/// instance that it waits for.
 pub fn describe_cutover(cutover: &v1::Cutover) -> String {
     let stage = cutover.stages.last().map_or("", |it| &it.name);
     let statuses = cutover.due.iter().filter(|it| !it.1.is_empty());
@@ -153,7 +165,8 @@ pub fn describe_cutover(cutover: &v1::Cutover) -> String {
     format!("cutover {} ({}) is in the stage {stage}{statuses}", cutover.id, cutover.title)
 }
 
-/// A problem with its next step, and with the field that takes that step here.
+/// Describes a health problem with its suggested fix and, where one applies, the field of the
+/// `Postgres` resource to change.
 pub fn describe_problem(problem: &Problem) -> String {
     let field = match &*problem.code {
         "disk_full" | "disk_low" => "raise spec.storage.size or spec.walStorage.size",
@@ -165,7 +178,8 @@ pub fn describe_problem(problem: &Problem) -> String {
     texts.chain([field]).filter(|it| !it.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
-/// The code of a problem in the spelling of Kubernetes. A leader of an older release names none.
+/// Converts a problem code to a Kubernetes reason, such as `disk_full` to `DiskFull`. Returns
+/// `Problem` for the empty code that older coordinators send.
 pub fn problem_reason(problem: &Problem) -> String {
     let capital =
         |word: &str| word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest);
@@ -175,41 +189,44 @@ pub fn problem_reason(problem: &Problem) -> String {
 
 #[derive(Clone, Debug, Default)]
 pub struct PodState {
-    /// The digest of the inputs with which it was made.
+    /// Digest of the inputs (image, resources, template) from which the pod was created.
     pub inputs_digest: String,
     pub regent_image: String,
-    /// The sidecar has not yet started with `regent_image`.
+    /// True until the `install` sidecar has started with `regent_image`.
     pub is_installing: bool,
-    /// The operator's own containers are ready.
+    /// True if the containers that the operator itself defines are ready.
     pub is_ready: bool,
-    /// A container of `spec.sidecars` is not.
+    /// True if the pod is unready only because of a user's container from `spec.sidecars`.
     pub awaits_sidecar: bool,
     pub is_deleted: bool,
-    /// Why Kubernetes cannot run it.
+    /// The reason why Kubernetes cannot schedule the pod or run one of its containers, if any.
     pub failure: Option<String>,
 }
 
-/// An instance that is not retired.
+/// The observed state of a PostgreSQL instance that is not being removed from the service.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedInstance {
     pub name: String,
     pub address: Option<String>,
     pub pod: Option<PodState>,
-    /// The digest of the inputs with which its StatefulSet would make a pod.
+    /// Digest of the inputs from which the instance's StatefulSet would create a new pod.
     pub stateful_set_digest: String,
     pub locality: Option<Locality>,
     pub is_drained: bool,
     pub lacks_claim: bool,
     pub has_new_claim: bool,
     pub is_primary: bool,
-    /// As in the health summary.
+    /// The instance's state, such as `streaming`, as spelled in the coordinators' health summary.
     pub state: String,
-    /// How long this process has seen that state.
+    /// Number of seconds for which this operator process has observed the current `state`.
     pub state_age_s: u64,
     pub is_sync: bool,
+    /// Whether the fencer is guaranteed to kill PostgreSQL when the lease expires. `None` if that
+    /// is unknown.
     pub is_armed: Option<bool>,
     pub has_slow_fence: bool,
-    /// Its next start lowers a setting that standbys need at least as high, such as `max_connections`.
+    /// True if the next restart lowers a setting, such as `max_connections`, that must be at least
+    /// as high on standbys as on the primary.
     pub restart_lowers_setting: bool,
     pub conditions: Vec<v1::Condition>,
     pub problem: String,
@@ -233,7 +250,8 @@ impl ObservedInstance {
         let row = nodes.role_instance(name);
         let quarantine = row.map(|it| it.quarantined.clone()).filter(|it| !it.is_empty());
         let set = find_by_name(&objects.stateful_sets, name);
-        // The operator itself replaces a claim that has never had a volume.
+        // A deleted claim that never had a volume does not count as lost, because the operator
+        // itself replaces such claims.
         let is_lost =
             |it: &Value| is_deleted(it) && (row.is_some() || object::has_finalizer(it, FINALIZER));
         let has_slow_fence = seen.slowest_fence_ms > seen.fence_budget_ms;
@@ -269,7 +287,8 @@ impl ObservedInstance {
         }
     }
 
-    /// By the nodes' word alone.
+    /// True if the coordinators report the instance as a running primary, or as a streaming or
+    /// delayed standby. The pod's state is ignored.
     pub fn is_serving(&self) -> bool {
         if self.is_primary {
             self.has_state(InstanceState::Runs(ServerRunState::Primary))
@@ -278,7 +297,8 @@ impl ObservedInstance {
         }
     }
 
-    /// The nodes' word may be about the previous pod, so the pod must be ready too.
+    /// True if the instance is serving and its pod is ready. Both are checked because the
+    /// coordinators' report may describe the previous pod.
     pub fn is_healthy(&self) -> bool {
         self.is_serving() && self.pod.as_ref().is_some_and(|it| it.is_ready && !it.is_installing)
     }
@@ -295,11 +315,14 @@ impl ObservedInstance {
         self.conditions.iter().find(|it| it.kind() == Some(kind)).map(|it| it.detail.as_str())
     }
 
-    /// `state` keeps the word, so that the status can show one of a later release.
+    /// True if the instance is in `state`. The state is stored as a string, so that the status can
+    /// also show states added by later releases.
     pub fn has_state(&self, state: InstanceState) -> bool {
         self.state == state.as_str()
     }
 
+    /// Explains why the fencer is not guaranteed to kill PostgreSQL when the lease expires. `None`
+    /// if it is guaranteed, or if that is unknown.
     pub fn weak_fencing_reason(&self) -> Option<String> {
         let why = self.conditions.iter().find_map(|it| it.detail.strip_prefix(WEAK_FENCER_PREFIX));
         let slow = self.has_slow_fence.then_some("fencing took longer than spec.fenceBudgetMs");
@@ -325,7 +348,8 @@ impl PodState {
         let is_new = |it: &Value| {
             it["started"] == true && it["containerID"] != annotation(pod, REPLACED_SIDECAR)
         };
-        // A lost worker leaves the containers' states as they were, and gives another reason.
+        // Check the reason too: when a Kubernetes node is lost, the container states stay
+        // unchanged, but the `Ready` condition gets a different reason.
         let awaits_containers = items(pod, "/status/conditions")
             .iter()
             .any(|it| it["type"] == "Ready" && it["reason"] == "ContainersNotReady");
@@ -345,7 +369,8 @@ impl PodState {
     }
 }
 
-/// Whether this is a pod of the Coordinator itself that stops or starts on a worker.
+/// True if `pod` belongs to the `Coordinator` resource itself (not to a database), and is scheduled
+/// but not ready, so it is starting or stopping.
 pub fn is_coordinator_pod_moving(pod: &Value, coordinator: &str) -> bool {
     label(pod, COORDINATOR_LABEL) == coordinator
         && label(pod, POSTGRES_LABEL).is_empty()
@@ -359,12 +384,12 @@ fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
         .chain(items(pod, "/status/containerStatuses"))
 }
 
-/// The status of a container.
+/// Returns the status of the pod's container or init container called `name`.
 pub fn container_status<'a>(pod: &'a Value, name: &str) -> Option<&'a Value> {
     container_statuses(pod).find(|it| it["name"] == name)
 }
 
-/// Why a pod is not scheduled, or a container of it does not run.
+/// Returns the reason why the pod cannot be scheduled or one of its containers cannot run, if any.
 pub fn pod_failure(pod: &Value) -> Option<String> {
     let conditions = items(pod, "/status/conditions");
     if let Some(it) = conditions.iter().find(|it| it["reason"] == "Unschedulable") {

@@ -1,4 +1,5 @@
-//! Names, labels and the small objects of one service.
+//! Builds the names, labels and small Kubernetes objects of one PostgreSQL service: its Services,
+//! PodDisruptionBudgets and Secrets.
 
 use serde_json::{Value, json};
 
@@ -10,14 +11,18 @@ use crate::object::{
 
 pub const PORT: u16 = 5432;
 pub const AGENT_PORT: u16 = 8008;
-/// Standbys clone the staged copy of a restore here.
+/// Port on which standbys clone the staged copy of the database during a restore.
 const STAGING_PORT: u16 = 5532;
-/// On a claim, it keeps another volume from taking the name while a pod could start with the old `volume_id`.
-/// On the resource, it lets the operator stop the pods in order and release the claims.
-/// On the Secret with the passwords, it lets the operator undo a deletion.
+/// The operator's finalizer, which has three uses:
+///
+/// - On a PersistentVolumeClaim, it stops another volume from taking the name while a pod could
+///   still start with the old `volume_id`.
+/// - On the `Postgres` resource, it lets the operator stop the pods in order and release the
+///   claims.
+/// - On the passwords Secret, it lets the operator undo a deletion.
 pub const FINALIZER: &str = crate::guards::VOLUMES;
 
-/// The resource, as the owner of objects.
+/// A `Postgres` resource, with methods that build the Kubernetes objects belonging to it.
 #[derive(Clone, Copy)]
 pub struct PostgresOwner<'a>(pub &'a Value);
 
@@ -25,7 +30,9 @@ pub fn address(ip: &str) -> String {
     if ip.contains(':') { format!("[{ip}]:{PORT}") } else { format!("{ip}:{PORT}") }
 }
 
-/// Gives a passfile the password of a role: the application's for `policy.check`, or that of a source.
+/// Returns `passfile` with the password of the role `owner` added or replaced. Used for the
+/// application's role, which `policy.check` needs, and for the replication role of an external
+/// primary.
 pub fn with_passfile_entry(passfile: &str, owner: &str, password: &str) -> String {
     let start = format!("*:*:*:{owner}:");
     let others = passfile.lines().filter(|it| !it.starts_with(&start));
@@ -42,7 +49,7 @@ impl<'a> PostgresOwner<'a> {
         format!("{}-{suffix}", self.name())
     }
 
-    /// The names of a Service, the shortest first.
+    /// Returns the DNS names of a Kubernetes Service, shortest first.
     pub fn host_names(self, service: &str) -> [String; 4] {
         let host = format!("{service}.{}", object::text(self.0, "/metadata/namespace"));
         [
@@ -69,7 +76,8 @@ impl<'a> PostgresOwner<'a> {
         json!({ "name": name, "labels": self.labels(component), "ownerReferences": [owner] })
     }
 
-    /// Of an object that outlives the resource.
+    /// Returns metadata without an owner reference, for an object that must survive the deletion of
+    /// the `Postgres` resource.
     pub fn retained_metadata(self, name: &str) -> Value {
         json!({ "name": name, "labels": self.labels("postgres") })
     }
@@ -77,7 +85,7 @@ impl<'a> PostgresOwner<'a> {
     pub fn instance_service(self, instance: &str, cluster_ip: Option<&str>) -> Value {
         json!({ "metadata": self.metadata(instance, "postgres"), "spec": {
             "clusterIP": cluster_ip,
-            // Replication must not depend on what Kubernetes believes about a pod.
+            // Replication must keep working even when Kubernetes considers the pod unready.
             "publishNotReadyAddresses": true,
             "selector": { INSTANCE_LABEL: instance },
             "ports": [
@@ -88,14 +96,16 @@ impl<'a> PostgresOwner<'a> {
         }})
     }
 
-    /// A Service for clients. The routers write the endpoints of `rw` and `ro`.
+    /// Builds a Service for clients, without a selector. The router pods write the endpoints of the
+    /// `-rw` and `-ro` Services.
     pub fn routed_service(self, suffix: &str) -> Value {
         let metadata = self.metadata(&self.child_name(suffix), "postgres");
         let spec = json!({ "ports": [{ "name": "postgres", "port": PORT }] });
         self.with_template(suffix, json!({ "metadata": metadata, "spec": spec }))
     }
 
-    /// Adds an entry of `spec.services`. The operator's labels stay.
+    /// Merges the matching entry of `spec.services` into `service`, without overwriting the
+    /// operator's own labels.
     fn with_template(self, suffix: &str, mut service: Value) -> Value {
         for (field, value) in self.0["spec"]["services"][suffix].as_object().into_iter().flatten() {
             let Some(entries) = value.as_object() else {
@@ -112,10 +122,12 @@ impl<'a> PostgresOwner<'a> {
         service
     }
 
-    /// The selectors are disjoint: a pod with two budgets cannot be evicted.
+    /// Builds the PodDisruptionBudgets of the primary and of the standbys. Their selectors are
+    /// disjoint, because Kubernetes cannot evict a pod that has two budgets.
     ///
-    /// Two pods have the primary's label for a moment, and Kubernetes does not count a budget again when a
-    /// pod loses a label. So `minAvailable: 1` would go on allowing the eviction of the new primary.
+    /// The primary's budget uses `maxUnavailable: 0`. After a role change two pods briefly have the
+    /// primary's label, and Kubernetes does not recompute a budget when a pod loses a label. With
+    /// `minAvailable: 1`, it would therefore keep allowing the eviction of the new primary.
     pub fn disruption_budgets(self, needed_standbys: usize) -> [Value; 2] {
         let budget = |suffix, role, (limit, count): (&str, usize), unhealthy| {
             json!({ "metadata": self.metadata(&self.child_name(suffix), "postgres"), "spec": {

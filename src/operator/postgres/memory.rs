@@ -1,4 +1,5 @@
-//! Timers and recent answers of one service. Losing them only delays or repeats a step.
+//! The operator's in-memory state for each service: timers and the results of recent requests.
+//! Losing this state in a restart only delays or repeats a step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +12,22 @@ use super::facts::{ObservedInstance, ReportedServiceState};
 use super::plan::{PlanItem, PlanStep};
 use super::service_check::CachedCheck;
 
-/// Agents report new settings within a second or two, and their parent finds a new program as fast.
+/// Time to wait after a change before trusting the agents' reports. An agent reports new settings
+/// within about two seconds, and its parent process notices a new binary just as fast.
 const SETTLE_TIME: Duration = Duration::from_secs(4);
-/// A drain also evicts a node, maybe the leader, and a router. That would slow a switchover.
-/// So the switchover begins when no such pod has moved for this long, which also frees kube-proxy.
+/// During a drain, the switchover waits until no coordinator or router pod has started or stopped
+/// for this long. Evicting those pods, possibly including the Raft leader, would slow the
+/// switchover. The wait also lets kube-proxy catch up.
 const EVICTION_QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// The drain may precede the end of the machine, and a cloud announces that only 30 s ahead.
+/// Longest time that a switchover waits for other evictions. A drain may precede the machine's
+/// termination, which a cloud provider announces only 30 s ahead.
 const MAX_EVICTION_WAIT: Duration = Duration::from_secs(10);
-/// A problem that returns within this time gets no further event.
+/// A health problem that recurs within this time does not cause another Kubernetes event.
 const EVENT_DEDUP_WINDOW: Duration = Duration::from_secs(60);
-/// The pause before a refused or fruitless request goes to the nodes again.
+/// Delay before a request that was refused or had no effect is sent to the coordinators again.
 pub const RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// By the UID of the resource.
+/// The in-memory state of all services, keyed by the UID of the `Postgres` resource.
 #[derive(Default)]
 pub struct ReconcileStates(
     parking_lot::Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<ReconcileState>>>>,
@@ -42,30 +46,37 @@ impl ReconcileStates {
 #[derive(Default)]
 pub struct ReconcileState {
     instance_states: BTreeMap<String, (String, Instant)>,
-    /// When the drain of the primary's worker was first seen, and when a pod last moved.
+    /// When the drain of the primary's Kubernetes node was first seen, and when a coordinator or
+    /// router pod was last seen starting or stopping.
     drain: Option<(Instant, Instant)>,
     pub changed_at: Option<Instant>,
     pub last_declaration: Option<DeclarationAttempt>,
     pub last_request: Option<OperationRequest>,
     pub last_check: Option<CachedCheck>,
-    /// The code and the instance of each problem that has had its event, and when it was last open.
+    /// Problems for which a Kubernetes event was emitted, keyed by problem code and instance, with
+    /// the time when each was last seen.
     reported_problems: BTreeMap<(String, String), Instant>,
 }
 
-/// The last attempt to declare the service. Answers hide secrets, so a comparison cannot replace it.
+/// The last attempt to send the service's declaration to the coordinators. The operator must
+/// remember it, because the coordinators redact secrets, so their copy cannot be compared with the
+/// desired declaration.
 #[derive(Clone)]
 pub struct DeclarationAttempt {
     pub candidates: Vec<(Declaration, bool)>,
-    /// Of the declaration and of the role.
+    /// The revision of the service's declaration and the revision of its role state.
     pub revisions: (u64, u64),
     pub at: Instant,
-    /// The nodes have accepted the first candidate.
+    /// True if the coordinators accepted the first (preferred) declaration in `candidates`.
     pub is_complete: bool,
     pub refusal: Option<PlanItem>,
+    /// True if the accepted declaration is the one that the `Postgres` resource specifies, rather
+    /// than a fallback.
     pub matches_resource: bool,
 }
 
-/// The last request for a switchover or a restart.
+/// The last operation requested from the coordinators, such as a switchover or a restart, with its
+/// retry schedule.
 pub struct OperationRequest {
     pub step: PlanStep,
     pub retry_at: Instant,
@@ -74,7 +85,7 @@ pub struct OperationRequest {
 }
 
 impl ReconcileState {
-    /// Fills in the ages of the states.
+    /// Updates the timers from the latest observations, and sets `state_age_s` of each instance.
     pub fn observe(
         &mut self,
         instances: &mut [ObservedInstance],
@@ -100,7 +111,8 @@ impl ReconcileState {
             .take_if(|it| matches!(&it.step, PlanStep::Switchover { to, .. } if leads(to)));
     }
 
-    /// Whether the switchover of a drain should wait. `pods_move`: a pod of the Coordinator stops or starts.
+    /// True if the switchover off a drained Kubernetes node should wait for other evictions.
+    /// `pods_move` is true while a coordinator or router pod is starting or stopping.
     pub fn awaits_evictions(
         &mut self,
         all: &[ObservedInstance],
@@ -114,7 +126,8 @@ impl ReconcileState {
         is_drained && now < (began + MAX_EVICTION_WAIT).min(moved + EVICTION_QUIET_PERIOD)
     }
 
-    /// The problems of the leader's list that have had no event.
+    /// Returns the health problems that have had no Kubernetes event yet, and marks them as
+    /// reported.
     pub fn new_problems<'a>(
         &mut self,
         nodes: &'a ReportedServiceState,

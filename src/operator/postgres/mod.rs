@@ -1,8 +1,9 @@
-//! The kind `Postgres`.
+//! Reconciles the `Postgres` custom resource.
 //!
-//! One reconciliation reads the `record`, makes the objects that it describes (`provision`), gathers
-//! `facts`, and does the one step that `plan` chooses. Most steps only change the record.
-//! `declaration`, `facts`, `manifests`, `plan`, `pod`, `policy`, `status` and `trial` are pure.
+//! Each reconciliation reads the operator's stored `record`, creates the objects that the record
+//! describes (`provision`), gathers `facts`, and executes the single step that `plan` chooses. Most
+//! steps only change the record. The modules `declaration`, `facts`, `manifests`, `plan`, `pod`,
+//! `policy`, `status` and `trial` perform no I/O.
 
 mod declaration;
 mod deletion;

@@ -1,6 +1,8 @@
-//! The files of the Secret `NAME-passwords` that follow the resource and the user's own Secrets.
+//! Keeps the files in the Secret `NAME-passwords` in line with the `Postgres` resource and the
+//! user's own Secrets.
 //!
-//! Each pod mounts that Secret, so a change needs no new pod. A file whose input is wrong stays as it is.
+//! Every instance pod mounts that Secret, so a change does not require a new pod. If the input of a
+//! file is invalid, the file keeps its current content.
 
 mod backups;
 
@@ -18,20 +20,22 @@ use crate::error::{Error, Result};
 use crate::object::{self, INSTANCE_LABEL, label, secret_text};
 
 const CATALOG_FILE: &str = "catalog.json";
-/// The annotation of a pod with the digest of the files.
+/// Pod annotation that holds the digest of the mounted files.
 const FILES_DIGEST_ANNOTATION: &str = "regent.example.org/passwords";
 
-/// By key. `None` removes the file.
+/// Desired file contents, by key of the Secret. `None` removes the file.
 pub type SecretFiles = BTreeMap<&'static str, Option<String>>;
 
 impl Reconciliation<'_> {
-    /// The id of the catalog that the agents get.
+    /// Returns the id of the catalog file (the declared roles and databases) that the agents
+    /// receive, or `None` if there is no such file.
     pub fn catalog_id(&self) -> Option<String> {
         let file: Value = secret_text(&self.passwords, CATALOG_FILE)?.parse().ok()?;
         file["id"].as_str().map(str::to_owned)
     }
 
-    /// A value of a user's Secret. `None`: `open` has the reason.
+    /// Reads one key of a user's Secret. If the value is missing or unusable, adds the reason to
+    /// `open` and returns `None`.
     pub async fn read_secret_key(
         &self,
         field: &str,
@@ -117,7 +121,8 @@ impl Reconciliation<'_> {
 
     pub async fn update_mounted_files(&mut self, open: &mut Vec<PlanItem>) -> Result<()> {
         let (mut files, app) = (SecretFiles::new(), self.app_password()?);
-        // A changed key asks for that password, also where the operator cannot try a login.
+        // If the user has changed the key `app`, set the role's password to it, even where the
+        // operator cannot test a login.
         let passfile = secret_text(&self.passwords, "pgpass").unwrap_or_default();
         let line = with_passfile_entry("", &self.record.bootstrap.owner, &app);
         if !passfile.contains(&line) {

@@ -1,8 +1,9 @@
-//! The Secret with the passwords and the record. Without it no pod starts again, and nothing else has its
-//! content. While the resource exists, a finalizer holds a deleted Secret, and the operator restores it.
+//! Protects the Secret that holds a service's passwords and the operator's record of its instances.
+//! No pod can start without this Secret, and its content exists nowhere else. While the `Postgres`
+//! resource exists, a finalizer delays a deletion of the Secret, and the operator recreates it.
 //!
-//! Kubernetes frees the name only after the finalizer has gone. A second Secret has the content during that
-//! gap, so the operator may be killed after any request.
+//! Kubernetes frees the name only after the finalizer is removed. A spare Secret holds the content
+//! during that gap, so nothing is lost if the operator is killed between any two requests.
 
 use serde_json::{Value, json};
 
@@ -14,7 +15,8 @@ use crate::api::{Kube, SECRET};
 use crate::error::Result;
 use crate::object::is_deleted;
 
-/// `None`: the Secret does not exist.
+/// Returns the passwords Secret, after adding its finalizer or undoing its deletion if needed.
+/// Returns `None` if the Secret does not exist.
 pub async fn protect_secret(
     kube: &Kube,
     owner: PostgresOwner<'_>,
@@ -22,7 +24,8 @@ pub async fn protect_secret(
 ) -> Result<Option<Value>> {
     let (name, spare_name) = (owner.child_name("passwords"), owner.child_name("passwords-spare"));
     if let Some(deleted) = find(kube, &name).await?.filter(is_deleted) {
-        // A quota can refuse the spare. The finalizer then stays, and pods can still read the Secret.
+        // A resource quota can refuse the spare Secret. The finalizer then stays, so that pods can
+        // still read the original.
         if let Err(error) = kube.apply(SECRET, copy(&deleted, &spare_name)).await {
             report.record_outcome(Err(error));
             return Ok(Some(deleted));
@@ -30,7 +33,7 @@ pub async fn protect_secret(
         set_finalizer(kube, SECRET, &deleted, false).await?;
     }
     match (find(kube, &name).await?, find(kube, &spare_name).await?) {
-        // Another finalizer holds the Secret.
+        // Another controller's finalizer is still delaying the deletion.
         (Some(secret), _) if is_deleted(&secret) => {}
         (Some(secret), spare) => {
             set_finalizer(kube, SECRET, &secret, true).await?;
@@ -51,7 +54,8 @@ pub async fn protect_secret(
     find(kube, &name).await
 }
 
-/// Lets people delete the Secret of a deleted resource.
+/// Removes the finalizer from the passwords Secret of a deleted `Postgres` resource, so that users
+/// can delete the Secret.
 pub async fn release(kube: &Kube, owner: PostgresOwner<'_>) -> Result<()> {
     match find(kube, &owner.child_name("passwords")).await? {
         Some(secret) => set_finalizer(kube, SECRET, &secret, false).await.map(drop),

@@ -1,7 +1,8 @@
-//! The next step for one service: a pure function of the facts.
+//! Chooses the operator's next step for one service, as a pure function of the observed state.
 //!
-//! No step promotes an instance without a proof or an approval. An instance that serves is stopped only while
-//! the instances that stay are healthy, and a primary only after a switchover, unless it is alone.
+//! No step promotes an instance without a safety proof or an approval. A serving instance is
+//! stopped only while the remaining instances are healthy. A primary is stopped only after a
+//! switchover, unless it is the only instance.
 
 mod source;
 mod upgrade;
@@ -19,35 +20,43 @@ use super::facts::{ObservedInstance, ReportedServiceState, describe_cutover, des
 use super::record::{InstanceBuild, InstanceRecord, RetireReason, ServiceRecord};
 use super::resource::Spec;
 
-/// The reasons of the operator's own pauses. It ends the first three, and no other pause.
+/// The first of four reasons for which the operator pauses automatic failover. The operator itself
+/// ends only pauses with the reasons `PAUSE_UNTIL_ARMED`, `PAUSE_WHILE_DELETED` and
+/// `PAUSE_WHILE_STOPPED`.
 pub const PAUSE_UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
 pub const PAUSE_WHILE_DELETED: &str = "the resource Postgres is deleted";
 pub const PAUSE_WHILE_STOPPED: &str = "spec.stopped is set";
 pub const PAUSE_AFTER_VOLUME_RESTORE: &str = "the volumes are restored, and the nodes are new. \
     The loss is unknown: commits after the copy are missing";
-/// The reason of a condition about restored volumes that wait for a person.
+/// Reason of the status condition set when volumes were restored from copies and a person must
+/// accept the unknown data loss.
 pub const LOSS_UNKNOWN: &str = "LossUnknown";
-/// In the reason of the operator's request for an approval.
+/// Text that identifies the operator's approval request for promoting an instance whose volume is a
+/// restored copy.
 pub const RESTORED_VOLUMES_MARKER: &str = "have come back under new claims";
-/// An empty volume leaves its quarantine by itself, when the sync set has changed.
+/// Seconds to wait before acting on a quarantined instance. An instance with an empty volume leaves
+/// quarantine automatically once the set of synchronous standbys has changed.
 const QUARANTINE_GRACE_S: u64 = 15;
-/// After this time, an instance that is down or silent is not just restarting.
+/// Seconds after which an instance that is down or not reporting is treated as failed rather than
+/// restarting.
 const RESTART_GRACE_S: u64 = 60;
 
 pub struct PlanInput<'a> {
-    /// `None`: the resource is not accepted.
+    /// The spec of the `Postgres` resource, or `None` if it was rejected as invalid.
     pub spec: Option<&'a Spec>,
     pub record: &'a ServiceRecord,
-    /// The major version that an agent reports now.
+    /// The PostgreSQL major version that an agent currently reports, if any.
     pub major: Option<u32>,
     pub now_ms: u64,
     pub instances: &'a [ObservedInstance],
     pub nodes: &'a ReportedServiceState,
-    /// `None`: the resource is not accepted, so the number stays.
+    /// Desired number of instances. `None` keeps the current number, because the spec has not been
+    /// accepted.
     pub desired_count: Option<usize>,
-    /// The declaration, a restart or an agent has just changed, so reports may be about the time before.
+    /// True shortly after a new declaration, a restart or an agent upgrade, when the agents'
+    /// reports may still be stale.
     pub is_settling: bool,
-    /// A drain is still moving the Coordinator's pods.
+    /// True while a drain of a Kubernetes node is still moving coordinator or router pods.
     pub awaits_evictions: bool,
 }
 
@@ -55,9 +64,10 @@ pub struct PlanInput<'a> {
 pub enum PlanStep {
     Add,
     Retire(Vec<String>, RetireReason),
-    /// Removes the objects of a retired instance that is not declared any more.
+    /// Deletes the Kubernetes objects of a retired instance that is no longer in the service's
+    /// declaration.
     Forget(String),
-    /// Gives an instance the target build in the record.
+    /// Assigns the record's target build (images and pod settings) to the named instance.
     Assign(String),
     ReplacePod(String),
     UpgradeAgent(String),
@@ -78,7 +88,8 @@ pub enum PlanStep {
     TakeOver {
         prepare: bool,
     },
-    /// Opens the approval request for the promotion of a quarantined instance, with this reason.
+    /// Requests approval to promote a quarantined instance. The string is the reason shown to
+    /// approvers.
     AskForRecovery(String),
     Pause(&'static str),
     Resume,
@@ -88,16 +99,18 @@ pub enum PlanStep {
 pub enum PlanItem {
     Do(PlanStep),
     Wait(String),
-    /// A person must act: a reason for the condition, and its message.
+    /// Progress needs a person to act. Holds the reason and the message of the status condition.
     Stall(&'static str, String),
-    /// An existing object keeps a former value of a field. Nothing waits for that.
+    /// A changed field cannot be applied to an existing object. This is reported, but blocks
+    /// nothing.
     Unapplied(String),
 }
 
-/// What each concern needs, the most urgent first. The shell does the first step. Empty: all is as wanted.
+/// Returns everything that remains to be done or waited for, most urgent first. The caller executes
+/// the first step. An empty list means that the service is in its desired state.
 pub fn plan(facts: &PlanInput<'_>) -> Vec<PlanItem> {
     let rollout = facts.plan_rollout();
-    // New pods take up the settings anyway.
+    // A rollout makes a restart unnecessary, because new pods start with the new settings.
     let restart = facts.plan_restart().filter(|_| rollout.is_none());
     let concerns = [
         facts.check_spec_problems(),
@@ -144,7 +157,8 @@ impl PlanInput<'_> {
         member.map_or(&self.record.target, |it| &it.build)
     }
 
-    /// Why the nodes must be left alone now.
+    /// Returns the operation, cutover or pause because of which the operator must not start
+    /// anything now, if any.
     fn busy_reason(&self) -> Option<String> {
         let pause = self.nodes.role.paused.as_ref();
         let operation =
@@ -153,7 +167,8 @@ impl PlanInput<'_> {
         operation.or(pause.map(|it| format!("{} has paused the service: {}", it.by, it.reason)))
     }
 
-    /// Why no instance may be disturbed now. The instances in `except` need not be healthy.
+    /// Returns the reason why no instance may be disrupted now, or `None` if the service is stable.
+    /// The instances in `except` need not be healthy.
     fn disruption_blocker(&self, except: &[String]) -> Option<String> {
         let mut others = self.instances.iter().filter(|it| !except.contains(&it.name));
         if let Some(why) = self
@@ -186,7 +201,7 @@ impl PlanInput<'_> {
         self.is_settling.then(|| "waiting for the agents' reports".to_owned())
     }
 
-    /// Each pod has the build that the resource asks for, and no restart is due.
+    /// True if every pod runs the build that the resource specifies and no restart is pending.
     pub(super) fn is_rolled_out(&self) -> bool {
         let ServiceRecord { target, is_started, .. } = self.record;
         self.spec.is_some_and(|it| target.updated_from_spec(it, *is_started) == *target)
@@ -194,22 +209,27 @@ impl PlanInput<'_> {
             && self.plan_restart().is_none()
     }
 
+    /// Returns `next` if the service is stable, and otherwise a wait with the reason.
     pub(super) fn when_stable(&self, except: &[String], next: PlanItem) -> PlanItem {
         self.disruption_blocker(except).map_or(next, PlanItem::Wait)
     }
 
-    /// A step that stops a serving instance also needs the nodes' stop check.
+    /// Returns `next` if the service is stable and the coordinators consider it safe to stop the
+    /// instance, and otherwise a wait with the reason.
     fn when_safe_to_stop(&self, one: &ObservedInstance, next: PlanItem) -> PlanItem {
         let needed = self.nodes.stop_blocker(&one.name).map(|why| PlanItem::Wait(why.to_owned()));
         self.when_stable(&[], needed.unwrap_or(next))
     }
 
-    /// The mode is fixed by the first grant, so that grant waits until lease mode is known to work.
+    /// Pauses or resumes automatic failover. A new service in lease mode stays paused until every
+    /// instance can be fenced reliably, because the first promotion fixes the mode. A service on
+    /// restored volumes stays paused until a person accepts the loss.
     fn plan_pause(&self) -> Option<PlanItem> {
         let must_wait = self.is_lease_mode()
             && !self.nodes.is_established
             && self.instances.iter().any(|it| it.is_armed != Some(true));
-        // After a re-creation, a primary whose pod is only slow must not be failed over.
+        // After the pods are recreated, wait for all agents before resuming. Otherwise a primary
+        // whose pod is merely slow would be failed over.
         let is_back = self
             .instances
             .iter()
@@ -238,7 +258,8 @@ impl PlanInput<'_> {
         }
     }
 
-    /// The problems of the leader's list that only a change of the resource ends.
+    /// Reports a health problem that only a change of the `Postgres` resource can fix, such as a
+    /// full disk.
     fn check_spec_problems(&self) -> Option<PlanItem> {
         let stalls = [("disk_full", "VolumeFull"), ("catalog_differs", "CatalogRefused")];
         let stall = |(code, reason)| {
@@ -273,7 +294,8 @@ impl PlanInput<'_> {
         Some(PlanItem::Stall("WeakInstances", message))
     }
 
-    /// Asks for a switchover within the region, to a standby that will stay.
+    /// Plans a switchover to a healthy standby in the primary's region that is not being drained.
+    /// Without such a standby, stalls with the reason `stall`.
     fn plan_switchover(
         &self,
         primary: &ObservedInstance,
@@ -326,7 +348,8 @@ impl PlanInput<'_> {
             .then_some(PlanItem::Stall("DrainBlocked", message))
     }
 
-    /// Only an approver can start a service whose volumes are all copies. After an abort it asks no more.
+    /// Requests approval to start a service whose volumes are all restored copies. The request is
+    /// not repeated after someone aborts it.
     fn plan_recovery(&self) -> Option<PlanItem> {
         let is_old = |it: &ObservedInstance| {
             it.has_state(Quarantined) && it.state_age_s >= QUARANTINE_GRACE_S
@@ -339,7 +362,9 @@ impl PlanInput<'_> {
             .then_some(PlanItem::Do(PlanStep::AskForRecovery(reason)))
     }
 
-    /// A lost or restored volume gets a new instance, and only while another instance is the running primary.
+    /// Retires an instance whose volume was lost or restored, so that a new instance replaces it.
+    /// For a service that has its own data, this happens only while another instance is the running
+    /// primary.
     fn plan_volume_replacement(&self) -> Option<PlanItem> {
         let is_old = |it: &ObservedInstance| {
             it.has_state(Quarantined) && it.state_age_s >= QUARANTINE_GRACE_S
@@ -436,7 +461,8 @@ impl PlanInput<'_> {
         )
     }
 
-    /// New pods and new agents, one instance at a time and the primary last.
+    /// Plans the next step in replacing outdated pods and agents, one instance at a time and the
+    /// primary last.
     fn plan_rollout(&self) -> Option<PlanItem> {
         let target = &self.record.target;
         let inputs = target.pod.digest();
@@ -448,7 +474,8 @@ impl PlanInput<'_> {
                 })
         };
         let is_stuck = |it: &ObservedInstance| {
-            // A silent primary may still take writes.
+            // A primary that does not report may still be accepting writes, so it does not count as
+            // down.
             let is_down = it.has_state(Runs(ServerRunState::Down))
                 || !it.is_primary
                     && (it.has_state(Silent) || it.has_state(Runs(ServerRunState::Standby)));
@@ -474,9 +501,11 @@ impl PlanInput<'_> {
         } else {
             PlanItem::Do(PlanStep::UpgradeAgent(one.name.clone()))
         };
-        // The change may be the repair of a stuck instance, unless it has already failed on another one.
+        // The new build may repair a stuck instance, so apply it at once, unless it has already
+        // failed on another instance.
         let has_failed = self.instances.iter().any(|it| is_current(it) && it.has_state(Silent));
-        // A sidecar that fails stops the change that has brought it, and no change that follows.
+        // A failing sidecar blocks the rollout of the build that introduced it, but not the rollout
+        // of a later build.
         let awaited = self.instances.iter().find(|it| is_current(it) && it.awaits_sidecar());
         Some(if is_new || is_stuck(one) && !has_failed {
             step
@@ -492,12 +521,15 @@ impl PlanInput<'_> {
         })
     }
 
-    /// At most one rolling restart for each revision of the declaration. The nodes choose the order.
+    /// Plans at most one rolling restart for each revision of the declaration. The coordinators
+    /// choose the order.
     ///
-    /// A primary that lowers a setting restarts before its standbys. One standby therefore tries the
-    /// settings first: they may keep PostgreSQL from starting.
+    /// When a setting such as `max_connections` is lowered, the primary restarts before its
+    /// standbys. One standby therefore tests the settings first, in case they prevent PostgreSQL
+    /// from starting.
     fn plan_restart(&self) -> Option<PlanItem> {
-        // A copy keeps the higher value of its source until the takeover.
+        // A standby of an external primary keeps that primary's higher value until the takeover, so
+        // a restart would not help.
         let is_pending = |it: &ObservedInstance| {
             it.condition(ConditionKind::RestartPending).is_some()
                 && !(it.restart_lowers_setting && self.nodes.follows_external_primary())
@@ -524,7 +556,8 @@ impl PlanInput<'_> {
         } else if let Some(standby) = untried {
             PlanItem::Do(PlanStep::Restart { instances: vec![standby.name.clone()], reason: trial })
         } else {
-            // A standby that started before the primary has kept the higher value, and may not report that.
+            // If a setting is lowered, restart all instances: a standby that started before the
+            // primary has kept the higher value, and may not report that.
             let due = self.instances.iter().filter(|it| lowers || is_pending(it));
             PlanItem::Do(PlanStep::Restart {
                 instances: due.map(|it| it.name.clone()).collect(),
@@ -559,7 +592,8 @@ impl PlanInput<'_> {
     }
 }
 
-/// A surplus instance runs again if the primary fails while the sync set names it: it may have the last
+/// True if the member's pod must run. An instance retired by a scale-down runs again if the primary
+/// fails while the instance may still be a synchronous standby, because it may have the last
 /// commits.
 pub fn must_run(member: &InstanceRecord, nodes: &ReportedServiceState) -> bool {
     let role = &nodes.role;
@@ -573,14 +607,16 @@ pub fn must_run(member: &InstanceRecord, nodes: &ReportedServiceState) -> bool {
     member.retired.is_none_or(|cause| cause == RetireReason::Surplus && is_needed)
 }
 
-/// The standbys that an eviction must leave running: all, while the stop check refuses a streaming one.
+/// Returns the number of standbys that evictions must leave running. That is all replicating
+/// standbys while the coordinators consider it unsafe to stop one of them.
 pub fn min_available_standbys(nodes: &ReportedServiceState) -> usize {
     let standbys = || nodes.health.instances.iter().filter(|it| it.replicates);
     let is_refused = standbys().any(|it| nodes.stop_blocker(&it.name).is_some());
     needed_standbys(nodes).max(if is_refused { standbys().count() } else { 0 })
 }
 
-/// The standbys that the policy needs. This floor also holds while the operator is away.
+/// Returns the number of running standbys that the policy requires. The PodDisruptionBudget
+/// enforces this minimum even while the operator is down.
 pub fn needed_standbys(nodes: &ReportedServiceState) -> usize {
     let Some(spec) = nodes.spec() else { return 1 };
     let policy = &spec.policy;

@@ -1,7 +1,9 @@
-//! The pod of an instance, and its agent's file.
+//! Builds the StatefulSet and pod of a PostgreSQL instance, and the ConfigMap with its agent's
+//! configuration.
 //!
-//! Agent and fencer need PostgreSQL's programs, so both run in its image. The sidecar `install` gives them
-//! `regent`. When its image changes, the agent's parent sees the new file and restarts only the agent.
+//! The agent and the fencer need PostgreSQL's programs, so both run in the PostgreSQL image. The
+//! sidecar `install` copies the `regent` binary into a shared volume. When that sidecar's image
+//! changes, the agent's parent process notices the new binary and restarts only the agent.
 
 use serde_json::{Value, json};
 
@@ -12,11 +14,13 @@ use super::resource::Resources;
 use crate::object::{self, INSTANCE_LABEL, ROLE_LABEL};
 use crate::workload::{self, FreeForm};
 
-/// The digest of the pod's inputs.
+/// Annotation with the digest of the inputs from which a pod was created.
 pub const INPUTS_ANNOTATION: &str = "regent.example.org/inputs";
-/// The sidecar's image as the resource names it. An admission webhook may rewrite the field itself.
+/// Annotation with the `install` sidecar's image as the resource specifies it. It is needed because
+/// an admission webhook may rewrite the container's `image` field.
 pub const REGENT_IMAGE: &str = "regent.example.org/regent-image";
-/// The id of the sidecar that ran before the last change of its image.
+/// Annotation with the container id of the `install` sidecar that ran before its image was last
+/// changed.
 pub const REPLACED_SIDECAR: &str = "regent.example.org/replaced-sidecar";
 pub const REGENT_BINARY: &str = "/regent/regent";
 pub const SECRET_MODE: u32 = 0o440;
@@ -24,10 +28,12 @@ const UID: u32 = 5432;
 const VOLUME: &str = "/var/lib/postgresql/volume";
 const WAL_VOLUME: &str = "/var/lib/postgresql/wal";
 const AGENT_CONFIG_PATH: &str = "/etc/regent/config/agent.toml";
-/// For a switchover and a shutdown checkpoint.
+/// Termination grace period of a pod in seconds, which allows for a switchover and a shutdown
+/// checkpoint.
 pub const TERMINATION_GRACE_S: i64 = 90;
 
-/// A container under the standard `restricted`. Each mount is the name of a volume and its path.
+/// Builds a container that meets the `restricted` Pod Security Standard. Each mount is a volume
+/// name and a mount path.
 pub fn container(name: &str, image: &str, command: &[&str], mounts: &[(&str, &str)]) -> Value {
     let mount = |(name, path): &(&str, &str)| {
         let file = (*path == "/etc/passwd").then_some("passwd");
@@ -42,11 +48,12 @@ pub fn container(name: &str, image: &str, command: &[&str], mounts: &[(&str, &st
     })
 }
 
-/// A pod without a token of Kubernetes.
+/// Builds a pod template that mounts no service account token.
 pub fn template(labels: Value, inits: &[Value], containers: &[Value], volumes: Value) -> Value {
     json!({ "metadata": { "labels": labels }, "spec": {
         "automountServiceAccountToken": false,
-        // A Service named `regent` would set variables that the program reads.
+        // Otherwise a Service named `regent` would set environment variables that the `regent`
+        // binary reads.
         "enableServiceLinks": false,
         "securityContext": workload::pod_security(UID),
         "initContainers": inits, "containers": containers, "volumes": volumes,
@@ -59,7 +66,8 @@ pub fn install_sidecar(regent_image: &str) -> Value {
     sidecar_awaiting_file(sidecar, REGENT_BINARY)
 }
 
-/// Makes an init container a sidecar, after which the pod goes on when a file exists.
+/// Turns an init container into a sidecar that delays the rest of the pod until `file` exists and
+/// is not empty.
 pub fn sidecar_awaiting_file(mut container: Value, file: &str) -> Value {
     container["restartPolicy"] = "Always".into();
     container["startupProbe"] = json!({
@@ -69,7 +77,8 @@ pub fn sidecar_awaiting_file(mut container: Value, file: &str) -> Value {
     container
 }
 
-/// Without a request of processor time, a primary on a busy worker counts as dead.
+/// Returns the given resources, with default CPU and memory requests where none are set. Without a
+/// CPU request, a primary on a busy Kubernetes node could be starved and considered dead.
 fn resources(given: Option<&Resources>, cpu: &str, memory: &str) -> Value {
     let mut all = json!(given);
     for (key, usual) in [("cpu", cpu), ("memory", memory)] {
@@ -94,8 +103,8 @@ fn containers(record: &ServiceRecord, member: &InstanceRecord) -> [Value; 3] {
         ("passwords", super::resource::SECRET_MOUNT_DIR),
     ];
     mounts.extend(record.has_wal_claims.then_some(("wal", WAL_VOLUME)));
-    // `--if-new` asks the nodes whether the service ever had a primary. The trial of an image needs the
-    // version.
+    // `--if-new` checks with the coordinators whether the service ever had a primary. The version
+    // file reports the major version, which the operator needs to test new images.
     let init = [
         REGENT_BINARY,
         "agent",
@@ -129,8 +138,9 @@ fn containers(record: &ServiceRecord, member: &InstanceRecord) -> [Value; 3] {
     agent["env"] = json!([{ "name": "PGHOST", "value": "/run/regent" }]);
     agent["readinessProbe"] = probe("/readiness", 2, 3);
     agent["livenessProbe"] = probe("/liveness", 10, 12);
-    // A deletion changes the instance's Service, and kube-proxy then takes no change for a second. The
-    // primary serves on during that second, so `-rw` can follow its switchover at once.
+    // Deleting a pod changes the instance's Service, after which kube-proxy applies no change for a
+    // second. The primary keeps serving during that second, so that `-rw` can follow the switchover
+    // immediately.
     for it in [&mut postgres, &mut agent] {
         it["lifecycle"] = json!({ "preStop": { "exec": { "command": ["sleep", "1"] } } });
     }
@@ -172,7 +182,8 @@ pub fn stateful_set(
     pod["metadata"]["annotations"] = json!({
         INPUTS_ANNOTATION: build.pod.digest(),
         REGENT_IMAGE: build.regent_image,
-        // A fence kills each process in the container `postgres`.
+        // Make `kubectl exec` use the agent's container, because fencing kills every process in the
+        // container `postgres`.
         "kubectl.kubernetes.io/default-container": "agent",
     });
     pod["spec"]["terminationGracePeriodSeconds"] = TERMINATION_GRACE_S.into();
@@ -183,7 +194,8 @@ pub fn stateful_set(
     workload::stateful_set(owner.metadata(name, "postgres"), json!({ INSTANCE_LABEL: name }), pod)
 }
 
-/// They get no variable or mount of `podTemplate`, which may have the keys of the backups.
+/// Adds the containers of `spec.sidecars` to the pod. They get none of the variables or mounts of
+/// `podTemplate`, which may contain backup credentials.
 pub fn add_sidecars(pod: &mut Value, build: &InstanceBuild) {
     let Some(all) = pod["spec"]["containers"].as_array_mut() else { return };
     for FreeForm(given) in build.pod.sidecars.iter().flatten() {
@@ -197,7 +209,8 @@ pub fn add_sidecars(pod: &mut Value, build: &InstanceBuild) {
     }
 }
 
-/// The parts of an agent's file that are not in the record.
+/// The inputs of an agent's configuration file that are not stored in the operator's record of the
+/// service.
 pub struct AgentConfigInputs<'a> {
     pub coordinator_endpoints: &'a [String],
     pub trust_domain: &'a str,
@@ -234,14 +247,16 @@ pub fn config_map(
             "passfile": "/run/regent/pgpass",
             "passfile_source": "/etc/regent/passwords/pgpass",
             "secrets_dir": "/etc/regent/secrets",
-            // Pods have no fixed network. TLS and passwords guard replication.
+            // Pods have no fixed address range, so replication is protected by TLS and passwords
+            // instead.
             "peers": ["all"],
             "client_hba": ["host all all all scram-sha-256", LOCAL_ACCESS],
             "tls": { "cert": cert, "key": key, "ca": ca },
         },
         "backup": member.build.pod.backup_program.as_ref().map(backup),
     }));
-    // The file goes with its claim, so a later claim of that name cannot start with this `volume_id`.
+    // The ConfigMap is deleted together with its claim, so that a later claim of the same name
+    // cannot start with this `volume_id`.
     let mut metadata = owner.retained_metadata(&member.name);
     let claim = inputs.claims.iter().take(1).map(|it| {
         json!({ "apiVersion": "v1", "kind": it["kind"], "name": member.name, "uid": object::uid(it) })
@@ -250,12 +265,12 @@ pub fn config_map(
     let uid = member.build.pod.template.run_as_user.unwrap_or(UID.into());
     json!({ "metadata": metadata, "data": {
         "agent.toml": toml::to_string(&file).expect("TOML has each of these types"),
-        // `initdb` needs a name for its user, and images differ in the id of `postgres`.
+        // `initdb` needs a name for its user id, and the id of `postgres` differs between images.
         "passwd": format!("root:x:0:0::/root:/bin/sh\npostgres:x:{uid}:{uid}::/tmp:/bin/sh\n"),
     }})
 }
 
-/// The merge patch that gives a running pod another version of Regent.
+/// Builds the merge patch that switches a running pod to another version of Regent.
 pub fn agent_upgrade_patch(pod: &Value, regent_image: &str) -> Value {
     let mut inits = object::items(pod, "/spec/initContainers").to_vec();
     let mut replaced = Value::Null;

@@ -1,11 +1,11 @@
-//! The field `policy`. The core's table of keys gives both its schema and its reader. The field has no
-//! `read_weights`, and no `follow`, which the field `source` gives.
+//! Schema and parser of `spec.policy`, both generated from the table `POLICY_KEYS`. The field omits
+//! `read_weights`, and also `follow`, which is derived from `spec.source`.
 
 use regent_core::spec::{KeyKind, KeyValue, POLICY_KEYS, Policy, PolicyKey, ReplicationMode};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
-/// `None`: the key is a table.
+/// Returns the JSON schema of a policy key, or `None` if the key is a nested table.
 fn schema_of(key: &PolicyKey) -> Option<Value> {
     Some(match key.kind {
         KeyKind::Number(_) => json!({ "type": "integer", "format": "int64", "minimum": 0 }),

@@ -1,4 +1,5 @@
-//! Takes a new [`Sight`] when its inputs have changed, or its time has come.
+//! Decides when to repeat the test login to a service and the scrape of its agent's metrics. The
+//! last result is reused until one of its inputs changes or the poll interval has passed.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,8 @@ use crate::error::Result;
 use crate::object::digest;
 use crate::{api, scrape};
 
-/// The pause between two looks doubles from the first to one of the others.
+/// The poll interval starts at this value. It doubles up to `MAX_PENDING_POLL_INTERVAL` while a
+/// login fails or a catalog change is pending, and otherwise up to `IDLE_POLL_INTERVAL`.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_PENDING_POLL_INTERVAL: Duration = Duration::from_secs(4);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);

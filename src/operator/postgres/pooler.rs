@@ -1,5 +1,6 @@
-//! PgBouncer, with `regent pgbouncer-sync` beside it. It dials the instances' own addresses, so a
-//! change of the primary needs neither the API server nor kube-proxy.
+//! Builds the Kubernetes objects of the connection pooler: PgBouncer with `regent pgbouncer-sync`
+//! as a sidecar. PgBouncer connects to the instances' own addresses, so a change of primary depends
+//! on neither the API server nor kube-proxy.
 
 use regent_core::id::ServiceName;
 use regent_core::route::pgbouncer;
@@ -11,7 +12,7 @@ use super::record::ServiceRecord;
 use super::resource::Pooler;
 use crate::object::{COMPONENT, ZONE_LABEL, annotation, digest, secret_data, without_nulls};
 
-/// The annotation of a pod with the version of the pooler's Secret.
+/// Pod annotation that holds the version of the pooler's Secret.
 pub const SECRET_VERSION_ANNOTATION: &str = "regent.example.org/users";
 const DATABASES_FILE: &str = "/run/regent/databases.ini";
 const MAX_SESSIONS: u32 = 1000;
@@ -57,7 +58,7 @@ pub fn service(owner: PostgresOwner<'_>) -> Value {
     service
 }
 
-/// A drain takes one pod at a time.
+/// Builds the PodDisruptionBudget that lets a drain evict only one pooler pod at a time.
 pub fn budget(owner: PostgresOwner<'_>) -> Value {
     json!({ "metadata": owner.metadata(&owner.child_name("pooler"), "pooler"), "spec": {
         "maxUnavailable": 1,
@@ -66,8 +67,8 @@ pub fn budget(owner: PostgresOwner<'_>) -> Value {
     }})
 }
 
-/// PgBouncer reads its certificates only at a reload, so a loop beside it sends SIGHUP when they change.
-/// Kubernetes reads `$$` as `$`.
+/// Shell script that starts PgBouncer. PgBouncer rereads its certificates only on reload, so a
+/// background loop sends SIGHUP when they change. Kubernetes expands `$$` to `$`.
 const SCRIPT: &str = r#"
 PATH=$PATH:/usr/sbin file=pgbouncer.ini
 case `pgbouncer --version` in "PgBouncer 1.1"[0-9].* | "PgBouncer 1.20."*) file=before-1.21.ini ;; esac
@@ -80,7 +81,8 @@ done &
 exec pgbouncer /etc/regent/config/$file
 "#;
 
-/// `present` keeps its pods' template while the inputs are the same, so a new operator changes no pod.
+/// Builds the pooler's Deployment. The pod template of the existing Deployment (`present`) is kept
+/// while its inputs are unchanged, so that upgrading the operator restarts no pod.
 pub fn deployment(
     owner: PostgresOwner<'_>,
     record: &ServiceRecord,
@@ -123,7 +125,8 @@ pub fn deployment(
     let apart = ["kubernetes.io/hostname", ZONE_LABEL].map(|key| {
         json!({ "weight": 100, "podAffinityTerm": { "labelSelector": selector, "topologyKey": key } })
     });
-    // More poolers than workers are allowed.
+    // The anti-affinity is only preferred, so that there can be more pooler pods than Kubernetes
+    // nodes.
     template["spec"]["affinity"]["podAntiAffinity"] =
         json!({ "preferredDuringSchedulingIgnoredDuringExecution": apart });
     let placement = build.pod.template.placement();

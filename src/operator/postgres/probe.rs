@@ -1,4 +1,5 @@
-//! Keeps the schedules of the field `drills` in the log, and the pod that runs `regent drill probe` for them.
+//! Implements `spec.drills` (scheduled failover tests). Stores the schedules in the coordinators,
+//! and manages the pod that executes them with `regent drill probe`.
 
 use regent_rpc::convert::common::Freshness;
 use serde_json::{Value, json};
@@ -16,7 +17,8 @@ use crate::{api, certificates};
 
 pub const PROBE: &str = "probe";
 
-/// The probe logs in as the application does, and follows the write route.
+/// Builds the Deployment of the drill probe, which logs in with the application's credentials and
+/// always connects to the current primary.
 fn deployment(owner: PostgresOwner<'_>, record: &ServiceRecord, nodes: &[String]) -> Value {
     let (name, build) = (owner.child_name(PROBE), &record.target);
     let command = [
@@ -51,13 +53,15 @@ fn deployment(owner: PostgresOwner<'_>, record: &ServiceRecord, nodes: &[String]
 }
 
 impl Reconciliation<'_> {
-    /// The Deployment comes first and goes last, so a service without one has no schedule to remove.
+    /// Reconciles the drill schedules and the probe's Deployment. The Deployment is created first
+    /// and deleted last, so a service without it has no schedules to remove.
     pub async fn reconcile_drills(&self) -> Result<Option<PlanItem>> {
         let (name, desired) =
             (self.owner.child_name(PROBE), self.spec.drills.as_deref().unwrap_or_default());
         if !desired.is_empty() {
             let mut deployment = deployment(self.owner, &self.record, &self.link.endpoints);
-            // A container reads its variables only at its start.
+            // A container reads its environment only at startup, so a changed password must replace
+            // the pod.
             deployment["spec"]["template"]["metadata"]["annotations"][pod::INPUTS_ANNOTATION] =
                 crate::object::digest(&self.passwords["data"]["pgpass"]).into();
             self.kube.apply(api::DEPLOYMENT, deployment).await?;

@@ -1,4 +1,5 @@
-//! Makes the objects that the record describes. Only the pod of a retired instance is stopped here.
+//! Creates and updates the Kubernetes objects that the operator's record of a service describes.
+//! The only instance pods that this module stops are those of retired instances.
 
 use serde_json::{Value, json};
 
@@ -18,7 +19,8 @@ use crate::workload::{self, Storage};
 use crate::{certificates, router};
 
 impl Reconciliation<'_> {
-    /// Certificates and the application's Secret. They are renewed during a pause, and without the nodes.
+    /// Issues the TLS certificates and writes the application's Secret. This also runs while the
+    /// resource is paused or the coordinators are unreachable.
     pub async fn ensure_credentials(&self) -> Result<()> {
         let routed =
             ["rw", "ro"].map(|it| self.owner.host_names(&self.owner.child_name(it))).concat();
@@ -52,7 +54,8 @@ impl Reconciliation<'_> {
         Ok(())
     }
 
-    /// Returns the authorities, once the certificate is issued.
+    /// Requests a TLS certificate for a pod. Returns the CA bundle, or `None` until the certificate
+    /// is issued.
     async fn ensure_certificate(
         &self,
         pod: &str,
@@ -67,7 +70,8 @@ impl Reconciliation<'_> {
             .map(|it| it.ca))
     }
 
-    /// The labels select the budgets. The old primary keeps its label until the new one has it.
+    /// Sets each pod's role label, which the PodDisruptionBudgets select on. The old primary keeps
+    /// its label until the new primary has it.
     pub async fn update_role_labels(&self, nodes: &ReportedServiceState) -> Result<()> {
         let mut pods: Vec<_> =
             self.objects.pods.iter().map(|it| (label(it, INSTANCE_LABEL), it)).collect();
@@ -98,7 +102,7 @@ impl Reconciliation<'_> {
             };
             report.record_outcome(outcome);
         }
-        // Pooler and probe cannot start before the service is declared.
+        // The pooler and the drill probe cannot start before the service is declared.
         if nodes.declared.is_some() {
             let outcome = self.reconcile_pooler().await.map(|next| report.pending.extend(next));
             report.record_outcome(outcome);
@@ -156,7 +160,8 @@ impl Reconciliation<'_> {
         }
         let service = |ip| self.kube.apply(api::SERVICE, self.owner.instance_service(name, ip));
         let Some(ip) = self.objects.cluster_ip(name) else {
-            // The declared address stays if it is still free: clients have it, and approvers guard it.
+            // Reuse the declared IP address if it is still free, because clients know it and
+            // changing it can require approval.
             let declared = nodes.address(name).and_then(|it| it.rsplit_once(':'));
             return match service(declared.map(|it| it.0.trim_matches(['[', ']']))).await {
                 Err(error) if error.code() == Some(422) => service(None).await.map(drop),
@@ -174,7 +179,8 @@ impl Reconciliation<'_> {
             fence_budget_ms: declaration::fence_budget_ms(self.spec, &self.timing(), nodes),
             backup_every_ms: self.spec.backup.as_ref().and_then(|it| it.every_ms()),
         };
-        // No agent starts without its file, so no restored volume gets the first grant before the pause.
+        // An agent cannot start without its ConfigMap. Withholding it prevents the promotion of a
+        // restored volume before the service is paused.
         if self.is_restored(nodes) {
             self.remove(&[api::CONFIG_MAP], name).await?;
         } else {
@@ -186,7 +192,8 @@ impl Reconciliation<'_> {
             .map(drop)
     }
 
-    /// Creates a claim or lets it grow. An instance that has run gets no empty claim under its name.
+    /// Creates or resizes a PersistentVolumeClaim. A missing claim is not recreated for an instance
+    /// that has already run, because the instance would restart with an empty volume.
     async fn ensure_claim(
         &self,
         instance: &str,

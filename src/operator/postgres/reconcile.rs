@@ -1,4 +1,5 @@
-//! One reconciliation of a `Postgres`: it reads, lets the pure modules decide, and reports.
+//! Reconciles one `Postgres` resource. Reads the state from Kubernetes and the coordinators, lets
+//! the pure planning functions choose a step, executes that step and writes the resource's status.
 
 use std::time::{Duration, Instant};
 
@@ -29,12 +30,12 @@ use crate::coordinator::{self, CoordinatorLink};
 use crate::error::{Error, Result};
 use crate::object::{self, POSTGRES_LABEL, annotation, label, text};
 
-/// At rest, a reconciliation costs three reads at the nodes. The API server is asked only for the
-/// user's Secrets.
+/// Interval between reconciliations when nothing is pending. Each one then costs three reads from
+/// the coordinators, and queries the API server only for the user's Secrets.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the steps of one reconciliation work with.
+/// The clients and data that all steps of one reconciliation of a `Postgres` resource share.
 pub struct Reconciliation<'a> {
     pub kube: &'a Kube,
     pub owner: PostgresOwner<'a>,
@@ -42,7 +43,7 @@ pub struct Reconciliation<'a> {
     pub service: ServiceName,
     pub link: CoordinatorLink,
     pub objects: ServiceObjects,
-    /// The Secret from which `record` was read.
+    /// The Secret with the service's passwords, from whose annotation `record` was read.
     pub passwords: Value,
     pub record: ServiceRecord,
 }
@@ -76,7 +77,8 @@ pub async fn reconcile(
 }
 
 impl ReconcileReport {
-    /// A failure must not end the reconciliation: a later step may be its repair.
+    /// Adds an error to the report: as a wait if it is transient, and otherwise as a stall. The
+    /// reconciliation continues, because a later step may fix the cause.
     pub fn record_outcome(&mut self, outcome: Result<()>) {
         let Err(error) = outcome else { return };
         let passes = match &error {
@@ -194,7 +196,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Fills in the facts of the report. This also runs during a pause.
+    /// Fills the report with the observed state, and updates the stored record to match. This also
+    /// runs while the resource is paused.
     async fn observe(
         &mut self,
         nodes: &ReportedServiceState,
@@ -238,7 +241,8 @@ impl Reconciliation<'_> {
         self.save_record(record).await
     }
 
-    /// The claims are copies, and the nodes know nothing of the service's past.
+    /// True if the volumes are restored copies and the coordinators have no history of the service,
+    /// as after restoring a whole namespace.
     pub fn is_restored(&self, nodes: &ReportedServiceState) -> bool {
         let is_copy = |it| self.objects.has_new_claim(it);
         self.record.is_started && !nodes.is_established && self.record.active_members().any(is_copy)
@@ -268,7 +272,8 @@ impl Reconciliation<'_> {
             let tried = self.test_and_adopt_build().await.map(|next| report.pending.extend(next));
             report.record_outcome(tried);
         }
-        // A stricter policy may need the new instances first. Instances go only once the policy is declared.
+        // Add instances at once, because a stricter policy may need them. Remove instances only
+        // after the coordinators have accepted the policy.
         let count = self.spec.instances.unsigned_abs() as usize;
         let may_scale =
             declared.matches_resource || nodes.declared.is_none() || count > report.instances.len();
@@ -327,7 +332,7 @@ impl Reconciliation<'_> {
     }
 }
 
-/// The objects of a kind that belong to this service.
+/// Returns the cached Kubernetes objects of `kind` that belong to the service.
 pub async fn owned_objects(
     kube: &Kube,
     owner: PostgresOwner<'_>,

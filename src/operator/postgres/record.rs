@@ -1,8 +1,9 @@
-//! What the operator has decided about one service: its instances, and the inputs of each pod.
+//! The operator's persistent record of one service: its instances, and the images and settings of
+//! each pod.
 //!
-//! The record is an annotation of the Secret with the passwords, so it outlives the resource as the
-//! claims do. Pods follow the record and not the resource. A primary that restarts during a rollout
-//! thus keeps its image.
+//! The record is stored as an annotation of the passwords Secret, so that it survives the deletion
+//! of the `Postgres` resource, as the volumes do. Pods are built from the record and not from the
+//! resource. A primary that restarts during a rollout therefore keeps its image.
 
 use std::ops::Not;
 
@@ -22,32 +23,37 @@ pub struct ServiceRecord {
     pub coordinator: String,
     pub bootstrap: Bootstrap,
     pub has_wal_claims: bool,
-    /// The major version of the data, once a pod has reported it.
+    /// PostgreSQL major version of the data, or `None` until a pod has reported it.
     pub major: Option<u32>,
-    /// The newest build that has passed its trial.
+    /// The build to roll out to all instances: the newest one that has passed the check in a test
+    /// pod.
     pub target: InstanceBuild,
-    /// No number is used twice, so an old volume cannot pass for a new instance.
+    /// Highest instance number assigned so far. Numbers are never reused, so that an old volume
+    /// cannot be mistaken for a new instance's.
     pub last_number: u32,
     pub members: Vec<InstanceRecord>,
-    /// The agents give the owner the password of the Secret. In a service of an earlier release, that
-    /// begins when the Secret has logged in: its application may use a password that was set by hand.
+    /// True if the agents set the database owner's password to the one in the Secret. For a service
+    /// created by an earlier release, this becomes true after a successful login with the Secret,
+    /// because its application may use a manually set password.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub sets_password: bool,
-    /// The service has had a primary.
+    /// True once the service has had a primary.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_started: bool,
-    /// The version of the data that a cutover has kept, if it is another one. Each image needs it.
+    /// Major version of the old data that an upgrade has retained for a rollback, if it differs
+    /// from `major`. Every image must also contain this version.
     pub kept_major: Option<u32>,
-    /// The cutover that has kept it, if `spec.upgrade` has begun that.
+    /// Id of the cutover that retained the old data, if `spec.upgrade` started that cutover.
     pub kept_by: Option<u64>,
     pub upgrade: Option<UpgradeResult>,
 }
 
-/// The last step of `spec.upgrade` that has ended. The nodes show only the newest cutover.
+/// The result of the last finished step of `spec.upgrade`. It is stored here because the
+/// coordinators report only the newest cutover.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct UpgradeResult {
     pub reason: String,
-    /// `None`: it has succeeded.
+    /// The error message, or `None` if the step succeeded.
     pub failure: Option<String>,
 }
 
@@ -55,15 +61,18 @@ pub struct UpgradeResult {
 pub struct InstanceRecord {
     pub name: String,
     pub build: InstanceBuild,
-    /// Its pod is stopped. It stays in the record while it is declared.
+    /// Set when the instance is being removed and its pod is stopped. The instance stays in the
+    /// record until it has left the service's declaration.
     pub retired: Option<RetireReason>,
-    /// The UID of the claim on which it has last served. A restored claim has another one.
+    /// UID of the PersistentVolumeClaim on which the instance last served. A claim restored from a
+    /// copy has a different UID.
     pub claim: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetireReason {
-    /// Fewer instances are wanted. Only then does the operator delete claims.
+    /// `spec.instances` was reduced. This is the only reason for which the operator deletes the
+    /// instance's claims.
     Surplus,
     ClaimDeleted,
     Quarantined,
@@ -72,12 +81,13 @@ pub enum RetireReason {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceBuild {
-    /// It changes in a running pod.
+    /// Image that provides the `regent` binary. It can be changed without replacing the pod.
     pub regent_image: String,
     pub pod: PodInputs,
 }
 
-/// A change of these needs a new pod. The operator's own version is not among them.
+/// The settings whose change requires a new pod. They exclude the operator's own version, so
+/// upgrading the operator replaces no pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodInputs {
@@ -87,7 +97,8 @@ pub struct PodInputs {
     pub template: PodTemplate,
     pub backup_program: Option<Vec<String>>,
     pub sidecars: Option<Vec<FreeForm>>,
-    /// The pod makes no empty database.
+    /// True if the pod must not create an empty database, because its data comes from
+    /// `spec.source`.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub awaits_source: bool,
     #[serde(default, skip_serializing_if = "Not::not")]
@@ -95,17 +106,19 @@ pub struct PodInputs {
 }
 
 impl PodInputs {
-    /// An optional field that a later release adds does not change it.
+    /// Returns a digest of the inputs. Unset fields are left out, so an optional field added by a
+    /// later release does not change the digest.
     pub fn digest(&self) -> String {
         digest(&without_nulls(json!(self)))
     }
 }
 
 impl InstanceBuild {
-    /// The build of a resource. An image that the resource does not name stays as in `self`.
+    /// Returns the build that `spec` requests. An image that `spec` does not specify is taken from
+    /// `self`.
     pub fn updated_from_spec(&self, spec: &Spec, is_started: bool) -> Self {
         let mut template = spec.pod_template.clone().unwrap_or_default();
-        // PostgreSQL refuses the files of another user.
+        // Keep the user id, because PostgreSQL refuses a data directory that another user owns.
         if is_started {
             template.run_as_user = self.pod.template.run_as_user;
         }
@@ -114,7 +127,8 @@ impl InstanceBuild {
             let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
             template.env.get_or_insert_default().insert(0, FreeForm(variable));
         }
-        // PostgreSQL would not start with a logical slot and less, so the level stays after an upgrade.
+        // `requests_logical_wal` stays `logical` after an upgrade, because PostgreSQL does not
+        // start with a lower level while a logical slot exists.
         let upgrades = spec.upgrade.as_ref().is_some_and(|it| it.needs_logical_wal());
         Self {
             regent_image: spec.regent_image.as_ref().unwrap_or(&self.regent_image).clone(),
@@ -173,7 +187,8 @@ impl ServiceRecord {
         name
     }
 
-    /// `major`: the version that an agent reports now.
+    /// Updates the record from the newest cutover (a restore or upgrade) and from the major version
+    /// that an agent currently reports.
     pub fn record_cutover(&mut self, newest: Option<&v1::Cutover>, major: Option<u32>) {
         if let Some(major) = major.filter(|it| Some(*it) != self.major) {
             self.kept_major = self.major.replace(major);
@@ -193,13 +208,15 @@ impl ServiceRecord {
         self.members.iter().filter(|it| it.retired.is_none())
     }
 
-    /// The names of an instance's claims, that of the data first.
+    /// Returns the names of an instance's PersistentVolumeClaims: the data claim, then the WAL
+    /// claim if there is one.
     pub fn claim_names(&self, instance: &str) -> Vec<String> {
         let wal = self.has_wal_claims.then(|| format!("{instance}-wal"));
         [instance.to_owned()].into_iter().chain(wal).collect()
     }
 
-    /// Why a resource that was created again cannot take over the kept data.
+    /// Returns why a recreated `Postgres` resource cannot reuse the existing data, or `None` if its
+    /// spec is compatible.
     pub fn spec_mismatch(&self, spec: &Spec) -> Option<String> {
         let (field, kept) = if spec.coordinator != self.coordinator {
             ("coordinator", self.coordinator.clone())

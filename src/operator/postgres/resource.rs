@@ -1,4 +1,5 @@
-//! The resource `Postgres`. The comments of its fields are the text of `kubectl explain`.
+//! Defines the custom resource `Postgres`. The doc comments of its fields are the text that
+//! `kubectl explain` shows.
 
 pub mod backup;
 pub mod catalog;
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use crate::condition::Condition;
 use crate::workload::{FreeForm, PodTemplate, Storage};
 
-/// Where pods mount the Secret `NAME-passwords`.
+/// Directory in which pods mount the Secret `NAME-passwords`.
 pub const SECRET_MOUNT_DIR: &str = "/etc/regent/passwords";
 
 #[derive(CustomResource, Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -112,12 +113,14 @@ pub struct Spec {
 }
 
 impl Spec {
-    /// Whether the parameters ask for logical WAL, if they name a level that Regent allows.
+    /// Returns `Some(true)` if the parameters set `requests_logical_wal` to `logical`,
+    /// `Some(false)` for `replica`, and otherwise `None`.
     pub fn requests_logical_wal(&self) -> Option<bool> {
         let level = self.postgresql.as_ref()?.parameters.as_ref()?.get("wal_level")?;
         ["logical", "replica"].contains(&&**level).then_some(level == "logical")
     }
 
+    /// True if the spec declares any roles or databases.
     pub fn has_catalog(&self) -> bool {
         self.roles.iter().flatten().count() + self.databases.iter().flatten().count() > 0
     }

@@ -1,5 +1,6 @@
-//! What only a look from outside shows: whether the published Secret logs in through `-rw`, and what the
-//! agent's page says about the catalog and the version.
+//! Checks a service from a client's point of view: whether the credentials in the `-app` Secret can
+//! log in through the `-rw` Service. The result also holds the PostgreSQL version and the catalog
+//! id from the agent's metrics page.
 
 use std::time::{Duration, Instant};
 
@@ -17,22 +18,26 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq)]
 pub enum LoginResult {
     Works,
-    /// The application would fail too.
+    /// The login failed for a reason that would also affect the application.
     Fails(String),
-    /// A network policy or an access rule keeps the operator out. That says nothing about the application.
+    /// The operator could not test the login, for example because a network policy or a
+    /// `pg_hba.conf` rule blocks it. The application may still be able to log in.
     Untried(String),
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct ServiceCheck {
-    /// `None`: no primary takes writes behind `-rw`.
+    /// Result of the test login, or `None` if `-rw` does not route to a primary that accepts
+    /// writes.
     pub login: Option<LoginResult>,
     pub major_version: Option<u32>,
-    /// The id of the catalog that is in force.
+    /// Id of the catalog file (the declared roles and databases) that the agent has applied, if it
+    /// reports one.
     pub catalog_id: Option<String>,
 }
 
-/// The last look. It is void when one of its inputs changes.
+/// The cached result of the last check of a service. It is discarded when one of its inputs
+/// changes.
 pub struct CachedCheck {
     pub inputs_digest: String,
     pub result: ServiceCheck,
@@ -44,7 +49,8 @@ fn classify_login_error(error: &tokio_postgres::Error) -> LoginResult {
     let Some(db_error) = error.as_db_error() else {
         return LoginResult::Untried(error.to_string());
     };
-    // A rule for the operator's address has the same code as a role that may not log in.
+    // A `pg_hba.conf` rejection has the same SQLSTATE as a role without `LOGIN_TIMEOUT`, so the
+    // reporting routine distinguishes them.
     let is_of_rule = *db_error.code() == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
         && db_error.routine() != Some("InitializeSessionUserId");
     let why = db_error.message().to_owned();
@@ -63,7 +69,7 @@ async fn log_in(secret: &Value, ip: &str) -> LoginResult {
     config.user(user).password(password).dbname(database).application_name("regent-operator");
     let ask = async {
         let (client, connection) = config.connect(tls).await?;
-        // The connection says goodbye when the client is dropped.
+        // Dropping the client makes the connection close cleanly.
         let query = async move { client.simple_query("SHOW transaction_read_only").await };
         tokio::join!(query, connection).0
     };
@@ -76,7 +82,8 @@ async fn log_in(secret: &Value, ip: &str) -> LoginResult {
     }
 }
 
-/// The pod's own address tells a dead Service from a network policy.
+/// Tests a login through the Service. If that is inconclusive, retries at the pod's own address, to
+/// distinguish a broken Service from a network policy that blocks the operator.
 pub async fn test_service_login(secret: &Value, service_ip: &str, pod: &Value) -> LoginResult {
     let why = match log_in(secret, service_ip).await {
         LoginResult::Untried(why) => why,

@@ -1,4 +1,5 @@
-//! The status of a `Postgres`. It says what the nodes say now, and Unknown where they say nothing.
+//! Computes the status and conditions of a `Postgres` resource. They reflect what the coordinators
+//! currently report, and a condition is `Unknown` where the coordinators report nothing.
 
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::ReplicationMode;
@@ -14,21 +15,21 @@ use super::service_check::{LoginResult, ServiceCheck};
 use crate::condition::{self, Condition};
 use crate::object::{items, text};
 
-/// The reason of a change that waits for approvers.
+/// Condition reason for a declaration change that is waiting for approval.
 pub const CHANGE_NEEDS_APPROVAL: &str = "ChangeGuarded";
 const OUTAGE_STALL_AFTER_S: i64 = 120;
 
-/// What one reconciliation has found.
+/// The findings of one reconciliation, from which the resource's status is computed.
 #[derive(Default)]
 pub struct ReconcileReport {
     pub record: Option<ServiceRecord>,
-    /// `None`: the nodes did not answer.
+    /// The service's state at the coordinators, or `None` if they did not respond.
     pub nodes: Option<ReportedServiceState>,
     pub instances: Vec<ObservedInstance>,
-    /// The Service `-rw` leads to the primary's pod.
+    /// True if the `-rw` Service routes to the primary's pod.
     pub is_routed: bool,
     pub service_check: ServiceCheck,
-    /// What is left to do.
+    /// The steps, waits and problems that are still outstanding.
     pub pending: Vec<PlanItem>,
 }
 
@@ -115,7 +116,8 @@ impl ReconcileReport {
             "spec.paused is set, so the operator applies no \
                 changes; automatic failover still works",
         ));
-        // A stalled change is not finished, so a wait for Reconciling=False must not end.
+        // A stalled change also counts as reconciling, so that a client waiting for
+        // `Reconciling=False` keeps waiting.
         for (kind, cause) in
             [("Reconciling", wait.or(stall)), ("Stalled", stall), ("Paused", pause)]
         {
@@ -164,7 +166,8 @@ impl ReconcileReport {
             Some(WriteAvailability::Down) => {
                 (Some(false), "WritesDown", nodes.describe_first_problem())
             }
-            // A quarantined agent sends no reports, so the nodes do not know about writes.
+            // A quarantined agent sends no reports, so the coordinators cannot tell whether writes
+            // succeed.
             _ => {
                 match self.instances.iter().find(|it| it.is_primary && it.has_state(Quarantined)) {
                     Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),
@@ -227,7 +230,8 @@ impl ReconcileReport {
         ];
         let problem =
             self.instances.iter().find_map(|it| kinds.iter().find_map(|kind| it.condition(*kind)));
-        // The same manifests after a disaster give an empty database beside the old archive.
+        // Reapplying the same manifests after a disaster creates an empty database that conflicts
+        // with the old archive, so explain how to restore it.
         if let Some(why) = problem.filter(|it| it.contains("--claim-archive")) {
             let fix = "To get the data of an existing archive, run `regent database restore`, \
                        or create the Postgres with spec.source.backup";
@@ -250,7 +254,8 @@ impl ReconcileReport {
     }
 }
 
-/// The worst problem of the leader's list. Its code is the reason, in the spelling of Kubernetes.
+/// Builds the `Healthy` condition from the most severe problem that the Raft leader reports. The
+/// problem's code, in CamelCase, is the reason.
 fn healthy_condition(health: &v1::ServiceHealth) -> Condition {
     let worst =
         health.problems.iter().find(|it| it.severity == health.severity && it.severity != "ok");
@@ -274,7 +279,8 @@ fn healthy_condition(health: &v1::ServiceHealth) -> Condition {
     Condition::new("Healthy", false, &facts::problem_reason(worst), message)
 }
 
-/// An outage that lasts is no progress, whatever the plan waits for.
+/// Returns a stall if the resource has been unexpectedly not ready for longer than
+/// `OUTAGE_STALL_AFTER_S` seconds, regardless of what the plan is waiting for.
 pub fn check_prolonged_outage(resource: &Value, now: jiff::Timestamp) -> Option<PlanItem> {
     let ready = items(resource, "/status/conditions").iter().find(|it| it["type"] == "Ready")?;
     let since = text(ready, "/lastTransitionTime").parse().ok()?;
@@ -287,7 +293,7 @@ fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condit
     let request = nodes.open_operation().and_then(|it| it.approval.as_ref());
     let open = request
         .filter(|it| it.answer.is_none() && it.terms.iter().all(|it| it.withdrawn.is_empty()));
-    // A leader of an older release names no code.
+    // Coordinators of older releases send problems with an empty code.
     let listed =
         nodes.problem_with_code("approval_waits").or(open.and(nodes.problem_with_code("")));
     match listed.map(|problem| (problem, open)) {

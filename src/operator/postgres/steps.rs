@@ -1,4 +1,5 @@
-//! Does what the plan has chosen. Each step is safe to repeat, and each one leaves an event.
+//! Executes the steps that the plan has chosen for a `Postgres` resource. Each step is idempotent
+//! and emits a Kubernetes event.
 
 use std::time::{Duration, Instant};
 
@@ -25,13 +26,16 @@ use super::{pod, trial};
 use crate::error::{Error, Result};
 use crate::{api, certificates, object};
 
-/// Each agent lets PostgreSQL judge new settings first.
+/// Timeout for declaring a service. It is long because each agent first has PostgreSQL validate the
+/// new settings.
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A switchover that fails may cost clients a pause, so the time between attempts doubles up to this.
+/// Upper limit of the exponential backoff between requests. The backoff is needed because each
+/// failed switchover may briefly interrupt clients.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(4);
 
-/// The nodes' words for a refusal. Other failures are errors.
+/// Converts a refusal by the coordinators into a status message. Transient failures and conflicts
+/// are returned as errors.
 fn refusal_message(error: CallError) -> Result<String> {
     if error.is_transient() || error.kind() == CallErrorKind::Conflict {
         return Err(error.into());
@@ -47,7 +51,8 @@ fn refusal_message(error: CallError) -> Result<String> {
 }
 
 impl Reconciliation<'_> {
-    /// Fails if another operator has changed the record since it was read.
+    /// Stores `record` in the passwords Secret if it has changed. Fails if another operator process
+    /// has modified the Secret since it was read.
     pub async fn save_record(&mut self, record: ServiceRecord) -> Result<()> {
         if record != self.record {
             let patch = json!({ "metadata": {
@@ -61,8 +66,8 @@ impl Reconciliation<'_> {
         Ok(())
     }
 
-    /// Declares the first candidate that the nodes accept. A dry run comes first, so a refusal writes
-    /// no entry.
+    /// Applies the first declaration in `candidates` that the coordinators accept. Each is sent as
+    /// a dry run first, so that a refusal writes no Raft log entry.
     pub async fn declare(
         &self,
         candidates: Vec<(Declaration, bool)>,
@@ -115,7 +120,8 @@ impl Reconciliation<'_> {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    // A retired instance leaves the sync set by itself.
+                    // A refusal to remove an instance is temporary, because a retired instance
+                    // leaves the set of synchronous standbys automatically.
                     let passes = error.kind() == CallErrorKind::Refused
                         && nodes.spec().is_some_and(|it| {
                             it.instances.iter().any(|it| spec.instance(&it.name).is_none())
@@ -137,7 +143,9 @@ impl Reconciliation<'_> {
         Ok(memory.last_declaration.insert(done).clone())
     }
 
-    /// Makes the resource's build the target, after its trial. Without data there is nothing to protect.
+    /// Tests the resource's images and pod settings in a test pod, and then makes them the rollout
+    /// target. The test is skipped while the service has no data. Returns `None` once the target is
+    /// stored.
     pub async fn test_and_adopt_build(&mut self) -> Result<Option<PlanItem>> {
         let (name, ServiceRecord { major, kept_major, is_started, .. }) =
             (self.owner.child_name("trial"), &self.record);
@@ -166,7 +174,7 @@ impl Reconciliation<'_> {
         self.remove(&[api::STATEFUL_SET], &name).await.map(|()| None)
     }
 
-    /// Returns what the status says about the step.
+    /// Executes `step`, and returns the wait or stall to show in the resource's status.
     pub async fn execute_step(
         &mut self,
         step: PlanStep,
@@ -242,7 +250,8 @@ impl Reconciliation<'_> {
         Ok(PlanItem::Wait(message))
     }
 
-    /// The steps that the nodes carry out.
+    /// Executes a step that the coordinators carry out, such as a switchover or a restart, by
+    /// sending them a request.
     async fn request_operation(
         &self,
         step: &PlanStep,
@@ -311,7 +320,8 @@ impl Reconciliation<'_> {
         memory: &mut ReconcileState,
     ) -> Result<PlanItem> {
         let message = format!("requesting {what}");
-        // Clients wait from the stop of the source until the next attempt.
+        // Retry a takeover sooner, because clients cannot write from the shutdown of the external
+        // primary until the next attempt.
         let longest =
             if matches!(step, PlanStep::TakeOver { .. }) { RETRY_DELAY } else { MAX_RETRY_DELAY };
         let last = memory.last_request.as_ref().filter(|it| it.step == *step);
@@ -339,7 +349,9 @@ impl Reconciliation<'_> {
         })
     }
 
-    /// The nodes have let the instance go, so others have all that it acknowledged.
+    /// Deletes the Kubernetes objects of a retired instance, and also its volumes after a
+    /// scale-down. This is safe because the coordinators have accepted its removal, so other
+    /// instances have every commit that it acknowledged.
     async fn delete_instance_objects(&self, name: &str) -> Result<()> {
         self.remove(&[api::STATEFUL_SET, api::CONFIG_MAP, api::SERVICE], name).await?;
         certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls")).await?;

@@ -1,4 +1,5 @@
-//! The pure parts, on a service whose primary is `db-1`. Each instance has a zone of its own.
+//! Tests the pure logic of the Kubernetes operator's PostgreSQL controller. The test service has
+//! `db-1` as its primary, and each instance is in a different zone.
 
 mod cutovers;
 

@@ -1,8 +1,8 @@
-//! The trial of a new build, in a pod without data. No instance gets a build that has not passed it.
+//! Tests new images and pod settings in a pod without data, before any instance receives them.
 //!
-//! It finds an image that cannot be pulled, cannot run Regent, or lacks the data's major version or the
-//! backup program, and a `podTemplate` with which no pod starts. It does not find requests that no
-//! worker can meet.
+//! The test detects an image that cannot be pulled, cannot run Regent, or lacks the data's major
+//! version or the backup program. It also detects a `podTemplate` with which no pod starts. It does
+//! not detect resource requests that no Kubernetes node can satisfy.
 
 use serde_json::{Value, json};
 
@@ -14,10 +14,11 @@ use super::record::InstanceBuild;
 use crate::object::{annotation, digest, text};
 use crate::workload;
 
-/// The time for pulling both images.
+/// Seconds that the test pod may take to start, including pulling both images.
 const START_TIMEOUT_S: i64 = 300;
 
-/// The arguments are Regent's program, the major versions and the backup program.
+/// Shell script that checks the image. Its arguments are the path of the `regent` binary, the
+/// required PostgreSQL major versions and the backup program.
 const SCRIPT: &str = r#"
 "$1" --version >/dev/null || exit
 [ -z "$3" ] || [ -x "$3" ] || { echo "spec.backup.program: the image has no $3"; exit 1; }
@@ -48,18 +49,19 @@ pub fn stateful_set(owner: PostgresOwner<'_>, build: &InstanceBuild, majors: &[u
     template["metadata"]["annotations"][INPUTS_ANNOTATION] = digest(&json!([build, majors])).into();
     template["spec"]["terminationGracePeriodSeconds"] = 1.into();
     build.pod.template.merge_into(&mut template);
-    // Each worker may have an instance already.
+    // Drop the anti-affinity, because every Kubernetes node may already run an instance.
     template["spec"]["affinity"]["podAntiAffinity"] = Value::Null;
     let metadata = owner.metadata(&owner.child_name("trial"), "trial");
     workload::stateful_set(metadata, owner.selector("trial"), template)
 }
 
-/// Whether a pod or its template tries this build.
+/// True if the pod or pod template was created to test this build and these major versions.
 pub fn is_for_build(pod: &Value, build: &InstanceBuild, majors: &[u32]) -> bool {
     annotation(pod, INPUTS_ANNOTATION) == digest(&json!([build, majors]))
 }
 
-/// `None`: the build has passed.
+/// Returns `None` if the build has passed the test, a wait while the test runs, or a stall if it
+/// has failed.
 pub fn check_result(
     set: &Value,
     pod: Option<&Value>,

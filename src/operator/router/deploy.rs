@@ -1,4 +1,5 @@
-//! The operator's part: the routers' pods and rights, and the empty slices of a database.
+//! The operator's side of routing. Creates the routers' Deployment and RBAC permissions, and the
+//! initially empty EndpointSlices of each database.
 
 use serde_json::{Value, json};
 
@@ -13,7 +14,7 @@ use crate::error::Result;
 use crate::object::{self, POSTGRES_LABEL};
 use crate::workload;
 
-/// The component label of routers and of their slices.
+/// Value of the component label on router pods and on their EndpointSlices.
 pub const ROUTER: &str = "router";
 const ACCOUNT: ResourceKind = ResourceKind::new("v1", "ServiceAccount", "serviceaccounts");
 const ROLE: ResourceKind = ResourceKind::new("rbac.authorization.k8s.io/v1", "Role", "roles");
@@ -51,7 +52,8 @@ pub async fn deploy(
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// Creates the slices of `-rw` and `-ro`, and repairs all but their endpoints: only the routers write those.
+/// Creates the EndpointSlices of the `-rw` and `-ro` Services, and repairs their labels and ports.
+/// Only the routers write the endpoints.
 pub async fn ensure_endpoint_slices(
     kube: &Kube,
     link: &CoordinatorLink,
@@ -81,12 +83,15 @@ pub async fn ensure_endpoint_slices(
     kube.apply(ROLE, rbac_role(of, &kube.list_cached(ENDPOINT_SLICE).await?)).await.map(drop)
 }
 
-/// A slice that leads the Service elsewhere than the routers do.
+/// True if `slice` belongs to `service` but is not the routers' EndpointSlice, so it could send
+/// clients to the wrong pod.
 pub fn is_foreign_slice(slice: &Value, service: &str) -> bool {
     object::label(slice, SERVICE_NAME_LABEL) == service && object::name(slice) != service
 }
 
-/// A selector would send writers to standbys. Kubernetes keeps the objects that it has made for one.
+/// Removes any selector from the Service, because a selector would send writes to standbys. Also
+/// deletes the Endpoints and EndpointSlices created for the selector, which Kubernetes leaves
+/// behind.
 async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()> {
     let selects = |it: &Value| object::name(it) == name && !it["spec"]["selector"].is_null();
     if kube.list_cached(SERVICE).await?.iter().any(selects) {
@@ -116,7 +121,7 @@ pub fn rbac_role(of: &Coordinator, slices: &[Value]) -> Value {
         json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["list", "watch"] }),
         json!({ "apiGroups": groups, "resources": resources, "verbs": ["get", "list", "watch"] }),
     ];
-    // A rule without names would allow all slices.
+    // A rule with empty `resourceNames` would allow updates to all EndpointSlices.
     if !names.is_empty() {
         rules.push(json!({
             "apiGroups": groups, "resources": resources, "resourceNames": names, "verbs": ["update"],

@@ -1,5 +1,6 @@
-//! The router's task for one database: it watches the routes at all nodes, writes both slices, and
-//! acknowledges.
+//! The router's task for one database. It watches the routes on every coordinator, writes the
+//! EndpointSlices of `-rw` and `-ro`, and acknowledges each route to the coordinators once it is
+//! applied.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,28 +22,33 @@ use crate::api::{ENDPOINT_SLICE, Kube};
 use crate::error::{Error, Result};
 use crate::object::name;
 
-/// The interval of timers and retries. A new table is handled at once.
+/// Interval at which timers are checked and failed writes are retried. A new routing table is
+/// handled immediately.
 const TICK: Duration = Duration::from_millis(250);
-/// Another API server may answer a second request.
+/// Delay before an unanswered request is sent again in parallel, because another API server may
+/// answer it.
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// The pause doubles between them, so the first request has 62 s. A webhook may hold a write for 30 s.
+/// Maximum number of parallel copies of one API request. The delay doubles after each copy, so the
+/// first has 62 s to finish. An admission webhook may delay a write by 30 s.
 const MAX_HEDGED_REQUESTS: u32 = 5;
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Two routers can disagree within one revision. Each repeats a write at most this often.
+/// Minimum interval between identical writes. Two routers can disagree within one revision, and
+/// would otherwise overwrite each other in a tight loop.
 const MIN_REWRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// A conflict usually means that the other router was first, so the second attempt finds nothing to do.
+/// Number of write attempts after conflicts. A conflict usually means that the other router wrote
+/// first, so the second attempt finds nothing to do.
 const MAX_WRITE_ATTEMPTS: usize = 3;
-/// Tables that wait while a write is under way.
+/// Number of routing tables that can be queued while a write is in progress.
 const TABLE_QUEUE_CAPACITY: usize = 64;
 
-/// What the tasks of all databases share.
+/// The router's name and connections, shared by the tasks of all databases.
 pub struct Router {
     pub kube: Kube,
     pub name: String,
     pub coordinators: Vec<(String, Channel)>,
 }
 
-/// One database, as the API server has reported it.
+/// The EndpointSlices and pod addresses of one database, as the API server last reported them.
 #[derive(Clone, Default, PartialEq)]
 pub struct DatabaseObjects {
     pub rw_slice: Value,
@@ -50,7 +56,8 @@ pub struct DatabaseObjects {
     pub pods: InstanceEndpoints,
 }
 
-/// Runs until the sender of `objects` is dropped.
+/// Keeps the EndpointSlices of `service` in line with the coordinators' routes, until the sender of
+/// `objects` is dropped.
 pub async fn sync_routes(
     router: Arc<Router>,
     service: String,
@@ -98,7 +105,7 @@ pub async fn sync_routes(
 
 #[derive(Default)]
 struct SliceWriter {
-    /// The newest known form, from the watch or from an answer.
+    /// The newest known version of the EndpointSlice, from the watch or from an API response.
     slice: Value,
     watched_version: Value,
     last_write: Option<(Value, Instant)>,
@@ -106,7 +113,7 @@ struct SliceWriter {
 }
 
 impl SliceWriter {
-    /// Whether the slice needs no further write.
+    /// Updates the EndpointSlice to the desired route. Returns true if no further write is needed.
     async fn sync(
         &mut self,
         kube: &Kube,
@@ -167,8 +174,9 @@ async fn send_hedged<T, F: Future<Output = Result<T>>>(send: impl FnMut() -> F) 
     answer.unwrap_or_else(|| Err(Error::other("the API server does not answer")))
 }
 
-/// Repeats a request that gets no answer, and cancels none: it may only be slow. Each write names its
-/// `resourceVersion`, so at most one of them succeeds.
+/// Sends further copies of a request while it is unanswered, and returns the first response, or
+/// `None` if all time out. Earlier copies are not cancelled, because they may only be slow. Each
+/// write includes its `resourceVersion`, so at most one copy succeeds.
 pub(super) async fn first_response<F: Future>(
     pause: Duration,
     mut send: impl FnMut() -> F,
@@ -183,7 +191,8 @@ pub(super) async fn first_response<F: Future>(
     None
 }
 
-/// The watch at one node. It has a task of its own, so a lost node delays nothing.
+/// Watches the routes on one coordinator. Each watch runs in its own task, so that an unreachable
+/// coordinator delays nothing.
 struct RouteWatch {
     router: Arc<Router>,
     service: String,

@@ -1,7 +1,9 @@
-//! `regent-operator router`: copies the routes of the nodes into the EndpointSlices of `-rw` and `-ro`.
+//! `regent-operator router` copies the routes that the coordinators publish (the current primary
+//! and readable standbys) into the EndpointSlices of the `-rw` and `-ro` Services.
 //!
-//! It never picks an instance. It dials IP addresses only, and needs no operator. Two routers work at
-//! once without an election, so the loss of one delays nothing.
+//! The router never chooses an instance itself. It connects only to IP addresses, and works while
+//! the operator is down. Two routers run at once without an election, so losing one causes no
+//! delay.
 
 mod deploy;
 mod follow;

@@ -1,4 +1,5 @@
-//! The router's process: it watches pods and slices, and keeps one task for each database.
+//! Main loop of the router process. It watches pods and EndpointSlices, and runs one routing task
+//! for each database.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,7 +43,8 @@ pub struct Args {
     health: SocketAddr,
 }
 
-/// The objects of a watch, by name. A new list replaces them only when it is complete.
+/// Cache of the objects of a Kubernetes watch, by name. A relist replaces the cached objects only
+/// when it is complete.
 #[derive(Default)]
 struct WatchCache {
     all: Option<BTreeMap<String, Value>>,
@@ -74,7 +76,7 @@ pub async fn run(args: Args) -> Result<()> {
 
 async fn route(args: Args) -> Result<()> {
     let tls = certificates::load(&args.tls)?;
-    // The client reloads the certificate for as long as it lives.
+    // Keep this client alive, because it reloads the TLS certificate only until it is dropped.
     let nodes = Client::new(&args.endpoints, tls.clone(), ClientOptions::default())
         .map_err(Error::other)?;
     let client = kube::Client::try_default().await?;

@@ -1,7 +1,7 @@
-//! The next content of an EndpointSlice.
+//! Computes the new content of an EndpointSlice from the desired route.
 //!
-//! A slice records the revision of its routes, and is written with its `resourceVersion`. So a slow
-//! router cannot put an old primary back.
+//! Each EndpointSlice records the revision of its route, and is written with its `resourceVersion`.
+//! A slow router therefore cannot restore the route to an old primary.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::object::{self, INSTANCE_LABEL, annotation, items, text};
 
-/// The annotation with the [`Route`].
+/// Annotation of an EndpointSlice that stores its [`Route`] as JSON.
 const ROUTE_ANNOTATION: &str = "regent.example.org/route";
 
-/// The entry of a slice for each instance whose pod has an address.
+/// EndpointSlice entries by instance name, for each instance whose pod has an IP address.
 pub type InstanceEndpoints = BTreeMap<String, Value>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,8 @@ pub struct Route {
     pub incarnation: u64,
     pub incarnation_id: u64,
     pub revision: u64,
-    /// The revision of the primary's epoch. It is 0 for reads, and without a primary.
+    /// Revision at which the primary's epoch began. It is 0 for the read route and when there is no
+    /// primary.
     pub epoch: u64,
     pub instances: Vec<String>,
 }
@@ -45,8 +46,9 @@ impl Route {
     }
 }
 
-/// An unready or terminating pod keeps its entry: only the nodes know whether it serves. An ended pod
-/// loses it, because another pod may get the address.
+/// Returns the instance name and EndpointSlice entry of a pod. An unready or terminating pod keeps
+/// its entry, because only the coordinators know whether it is serving. Returns `None` for a pod
+/// without an address, and for a terminated pod, whose address may be reused.
 pub fn endpoint(pod: &Value) -> Option<(String, Value)> {
     let ip = pod["status"]["podIP"].as_str()?;
     let entry = json!({
@@ -59,7 +61,8 @@ pub fn endpoint(pod: &Value) -> Option<(String, Value)> {
     (!has_ended).then(|| (object::label(pod, INSTANCE_LABEL).to_owned(), entry))
 }
 
-/// `None` if no write is needed. A higher revision alone needs none, because each write occupies kube-proxy.
+/// Returns the updated EndpointSlice, or `None` if no write is needed. A higher revision alone
+/// causes no write, because each write delays kube-proxy's next update.
 pub fn updated_slice(
     slice: &Value,
     desired: Option<&Route>,

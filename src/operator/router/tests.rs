@@ -1,4 +1,5 @@
-//! The writes that follow from tables, pods and time.
+//! Tests which updates the router writes to Kubernetes as routing tables change, pods change and
+//! time passes.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};

@@ -1,7 +1,9 @@
-//! Which instances the two Services should have, by the tables of all nodes.
+//! Decides which instances the `-rw` and `-ro` Services should route to, from the routing tables of
+//! all coordinators.
 //!
-//! kube-proxy applies at most one change a second. Each write shortly before a new primary would delay
-//! it. So `-rw` keeps the fenced primary for a while, and `-ro` changes late.
+//! kube-proxy applies at most one change per second, so a write just before a promotion would delay
+//! the route to the new primary. For that reason `-rw` keeps the fenced primary for a short time,
+//! and changes to `-ro` are delayed.
 
 use std::time::{Duration, Instant};
 
@@ -10,19 +12,22 @@ use regent_rpc::pb::v1::route_tier::Distance;
 
 use super::slice::Route;
 
-/// Without a primary for this long, `-rw` is emptied, so that clients fail at once.
+/// After this long without a primary, the `-rw` Service is emptied so that clients fail
+/// immediately.
 const EMPTY_AFTER: Duration = Duration::from_secs(2);
-/// Standbys can leave the routes just before a failover, when their streams break.
+/// Delay before a change of the readable standbys is applied. Standbys can drop out of the routes
+/// just before a failover, when their replication streams break.
 const READ_ROUTE_DELAY: Duration = Duration::from_millis(1_500);
 
-/// The routes as one node has sent them.
+/// The routes of one service as one coordinator sent them.
 #[derive(Clone, Debug)]
 pub struct RoutingTable {
     pub stamp: v1::Stamp,
     pub routes: v1::Routes,
 }
 
-/// `None`: the slice keeps its instances.
+/// The desired routes of the `-rw` and `-ro` Services. `None` leaves that EndpointSlice's instances
+/// unchanged.
 #[derive(Debug, Default)]
 pub struct DesiredRoutes {
     pub write: Option<Route>,
@@ -32,7 +37,8 @@ pub struct DesiredRoutes {
 #[derive(Default)]
 pub struct RoutingView {
     coordinator_count: usize,
-    /// The table of each open watch, by the node's index. The last one to arrive is at the end.
+    /// The latest routing table of each connected coordinator, with the coordinator's index, in
+    /// order of arrival.
     tables: Vec<(usize, RoutingTable)>,
     no_primary_since: Option<Instant>,
     reads: Option<Vec<String>>,
@@ -53,7 +59,8 @@ impl RoutingTable {
         Route { incarnation, incarnation_id, revision: self.routes.revision, epoch, instances }
     }
 
-    /// The standbys, or else the primary.
+    /// Returns the sorted names of the instances that should serve reads: the standbys, or the
+    /// primary if there are none.
     fn readers(&self) -> Vec<String> {
         let tiers = &self.routes.reads;
         let taken =
@@ -70,19 +77,22 @@ impl RoutingView {
         Self { coordinator_count, ..Self::default() }
     }
 
-    /// `None`: the watch has ended.
+    /// Stores the latest routing table of a coordinator. `None` means that the watch on that
+    /// coordinator has ended.
     pub fn record_table(&mut self, node: usize, table: Option<RoutingTable>) {
         self.tables.retain(|it| it.0 != node);
         self.tables.extend(table.map(|table| (node, table)));
     }
 
     pub fn desired_routes(&mut self, now: Instant) -> DesiredRoutes {
-        // Tables of one revision differ in what their nodes can prove.
+        // Tables of the same revision can differ in what their coordinators can confirm, so prefer
+        // the most informative one.
         let rank = |it: &&RoutingTable| {
             (it.position(), it.routes.write.is_some(), it.routes.holds, !it.routes.reads_unknown)
         };
         let tables = || self.tables.iter().map(|it| &it.1);
-        // A node that is cut off knows less than one that names the same epoch's primary.
+        // Ignore a coordinator that cannot confirm the primary, for example in a network partition,
+        // if another one confirms it for the same epoch.
         let is_outdone = |one: &RoutingTable| {
             let proves = |it: &RoutingTable| it.routes.write.is_some() && it.epoch() == one.epoch();
             one.routes.unproven && tables().any(proves)
@@ -92,7 +102,8 @@ impl RoutingView {
             return DesiredRoutes::default();
         };
         let routes = &best.routes;
-        // A minority must not empty the Service for all workers.
+        // Require a majority, so that a minority of coordinators cannot empty the Service for the
+        // whole Kubernetes cluster.
         let closes = |it: &&RoutingTable| it.routes.write.is_none() && !it.routes.holds;
         let is_closed =
             closes(&best) && tables().filter(closes).count() > self.coordinator_count / 2;
@@ -100,7 +111,8 @@ impl RoutingView {
         let write = match &routes.write {
             Some(primary) => best
                 .route(routes.epoch.unwrap_or_default().revision, vec![primary.instance.clone()]),
-            // With `drains`, the policy makes a switchover wait for this write.
+            // If `drains` is set, a switchover is waiting for the routers to remove the primary, so
+            // do not delay.
             None if stays_closed || routes.drains => best.route(0, Vec::new()),
             None => return DesiredRoutes::default(),
         };

@@ -1,7 +1,8 @@
-//! The leader's heartbeats, and the election that follows the end of a leader's process.
+//! Sends the Raft leader's heartbeats, and starts an early election when the leader's process is
+//! known to have exited.
 //!
-//! Both only choose a time. Raft is safe with any timing of elections, and no read relies on a leader's
-//! lease (S11).
+//! Both only affect timing. Raft is safe with any election timing, and the linearizable read rule
+//! (S11) does not rely on leader leases.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -14,11 +15,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{Consensus, ConsensusInner};
 use crate::runtime::next_aligned_instant;
 
-/// How often each follower campaigns before it leaves the election to the timers.
+/// Number of times that a follower campaigns after the leader's exit, before it falls back to the
+/// normal election timeout.
 const MAX_EARLY_CAMPAIGNS: u32 = 3;
 
-/// Sends a heartbeat at each second interval while this node leads. openraft's own timer would wake at each
-/// interval, and apart from the node's other timers, which count from `origin` too.
+/// Sends a heartbeat every second heartbeat interval while this coordinator is the leader.
+/// openraft's own timer would wake every interval, and would not be aligned to `origin` like the
+/// other timers.
 pub(crate) async fn run(inner: Weak<ConsensusInner>, origin: Instant) {
     let begin =
         |inner: &ConsensusInner| (inner.raft.server_metrics(), inner.config.timing.heartbeat_ms);
@@ -39,12 +42,13 @@ pub(crate) async fn run(inner: Weak<ConsensusInner>, origin: Instant) {
 }
 
 impl Consensus {
-    /// The process of `node` has ended, as its host says. If this node follows it, it stops waiting for it,
-    /// and campaigns. Returns whether it did.
+    /// Handles a report from the host of coordinator `node` that its process has exited. If `node`
+    /// was the leader, this voter campaigns without waiting for the election timeout, and returns
+    /// true.
     ///
-    /// The followers take turns by their ids, because two at once would split the vote. Each asks for
-    /// pre-votes first, which a follower grants only if it misses the leader too. So one node that errs
-    /// unseats no leader.
+    /// Followers take turns in id order, to avoid a split vote. Each requests pre-votes first,
+    /// which a follower grants only if it has also lost the leader, so one false report cannot
+    /// depose a leader.
     pub async fn on_peer_exited(&self, node: NodeId) -> bool {
         let (raft, me) = (&self.inner.raft, self.inner.config.id.0);
         let now = || raft.metrics().borrow_watched().vote;
@@ -52,7 +56,8 @@ impl Consensus {
         if me == node.0 || raft.metrics().borrow_watched().current_leader != Some(node.0) {
             return false;
         }
-        // openraft ends the lease of a leader only for a transfer. This one names no living successor.
+        // openraft ends a leader's lease only for a transfer, so simulate a transfer to the dead
+        // leader itself.
         let ended = TransferLeaderRequest::new(vote, node.0, None);
         if raft.handle_transfer_leader(ended).await.is_err() {
             return false;
@@ -61,7 +66,7 @@ impl Consensus {
         others.retain(|id| *id != node.0);
         let Some(place) = others.iter().position(|id| *id == me) else { return false };
         let turn = Duration::from_millis(self.inner.config.timing.round_ms);
-        // The other followers need a moment to find the same.
+        // Give the other followers a moment to notice the exit too.
         let mut wait = turn / 4 + turn * place as u32;
         for _ in 0..MAX_EARLY_CAMPAIGNS {
             sleep(std::mem::replace(&mut wait, turn * others.len() as u32)).await;

@@ -1,8 +1,7 @@
-//! Measures the log against bare appends with fdatasync, in the same run and directory.
+//! Benchmarks the Raft log against plain file appends with fdatasync, in the same directory.
 //!
-//! `cargo run -p regent-raft --example wal_bench [directory] [seconds per measurement]`. Prints
-//! appends per second and the ratio, and how long a log of 100 MiB takes to open. The two
-//! take turns every few appends, so that what slows down one slows down both.
+//! Run it with `cargo run -p regent-raft --example wal_bench [directory] [seconds per
+//! measurement]`. It prints both append rates, their ratio, and the time to open a 100 MiB log.
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
@@ -17,7 +16,8 @@ use regent_raft::store::record::RaftLogRecord;
 use regent_raft::store::wal::{Wal, WalOptions};
 
 const ENTRY_BYTES: usize = 256;
-/// Appends of one kind before the other has its turn: a loaded machine slows down both alike.
+/// Number of appends before the benchmark switches to the other method, so that background load
+/// affects both equally.
 const APPENDS_PER_TURN: u32 = 20;
 const REOPEN_COUNT: u32 = 3;
 
@@ -61,7 +61,7 @@ fn measure(dir: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
     measure_reopen(&dir.join("reopen"))
 }
 
-/// Bare appends to a growing file, each made durable.
+/// The baseline: appends to a plain file, each followed by fdatasync.
 struct PlainFileBench {
     file: File,
     bytes: Vec<u8>,
@@ -85,7 +85,7 @@ impl PlainFileBench {
     }
 }
 
-/// The same entries through the log.
+/// Appends the same entries through the Raft log.
 struct WalBench {
     wal: Wal,
     batch: usize,

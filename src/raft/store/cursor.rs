@@ -1,24 +1,24 @@
-//! The order of entries: what may follow what. One rule book for writing and for reading back, so
-//! that the log never writes what it would refuse to read.
+//! Validates the order of log records. Writing and recovery use the same checks, so that the log
+//! never writes something that it would refuse to read.
 
 use super::record::RaftLogRecord;
 
-/// The index of an entry, for an error message.
+/// Formats an optional entry index for an error message.
 pub(super) fn index_text(index: Option<u64>) -> String {
     index.map_or_else(|| "(none)".to_owned(), |index| index.to_string())
 }
 
-/// Where a log ends.
+/// The last index and the purged index of a log, which determine the records that may follow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogCursor {
-    /// The last entry, or the purge mark if that is higher; `None` for an empty log.
+    /// Index of the last entry, or the purged index if that is higher. `None` for an empty log.
     pub last: Option<u64>,
-    /// The purge mark.
+    /// The index up to which entries have been purged, if any.
     pub purged: Option<u64>,
 }
 
 impl LogCursor {
-    /// Takes the next record into account; the error says, for people, which rule it breaks.
+    /// Advances the cursor past `record`. Returns a message if the record is out of order.
     pub(super) fn advance(&mut self, record: &RaftLogRecord) -> Result<(), String> {
         match record {
             RaftLogRecord::Entry { index, .. } => {

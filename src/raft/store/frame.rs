@@ -1,57 +1,58 @@
-//! Groups: the unit that is written with one write, made durable with one fdatasync, and read back
-//! whole or not at all.
+//! The on-disk format of a *group*: a batch of records that is written with one write, synced with
+//! one fdatasync, and recovered completely or not at all.
 //!
 //! ```text
-//!  32 bytes  magic | head crc | group number | body length | record count | body crc | zero sectors | kind
-//!  body      records, then 1 to 32 bytes of fill; the next group starts at a multiple of 32
+//!  32 bytes  magic | header crc | group number | body length | record count | body crc | zero sectors | kind
+//!  body      records, then 1 to 32 bytes of padding; the next group starts at a multiple of 32
 //! ```
 //!
-//! What makes a *torn* group (power failed while it was written; nothing in it was acknowledged)
-//! differ from a *damaged* one (its records were acknowledged, the node must not go on):
+//! Recovery must tell a *torn* group (interrupted by a power failure, and never acknowledged) from
+//! a *damaged* one (acknowledged, so the coordinator must not continue). The format allows this as
+//! follows:
 //!
-//! - Groups are numbered without gaps and each is written only after the one before it was synced.
-//!   So the intact head of a later group proves that all before it were acknowledged.
-//! - The area ahead of the end is all zeros, and a disk writes whole sectors. So after a power cut
-//!   each sector of an unfinished group holds its new bytes, or zeros. A group whose sectors are
-//!   *all* there and whose checksum is still wrong was complete once: it is damaged. For that the
-//!   head counts the sectors that are zero by themselves, the fill is never zero, and a head (32
-//!   bytes at a multiple of 32) never spans two sectors.
-//! - A *mark* is a head without body where the next group will be. It says "all before me was
-//!   synced"; the next group overwrites it. So a mark may only be written when that is so.
-//! - A *continuation* is a mark that is never overwritten: the log goes on in the next file, which
-//!   was on the disk before this was written. A last file that ends in one has lost its successor.
-//!   It begins with format 2 of the segments; older ones get it when they are closed.
+//! - Groups are numbered without gaps, and each is written only after the previous one was synced.
+//!   An intact later header therefore proves that all earlier groups were acknowledged.
+//! - The space after the log's end is zeroed, so each sector of a torn group has either its new
+//!   bytes or zeros. If all sectors are present and the checksum is wrong, the group is damaged. To
+//!   support this test, the header counts the sectors that are legitimately zero, padding is never
+//!   zero, and a header never spans two sectors.
+//! - A *mark* is a header without a body, in the place of the next group, which overwrites it. It
+//!   proves that everything before it was synced, so it may be written only after that sync.
+//! - A *continuation* is a permanent mark stating that the log continues in the next file, which
+//!   was already durable. If the last file ends with one, a file was lost. Continuations were
+//!   introduced with segment format 2, and older segments get one when they are closed.
 //!
-//! The assumption: a sector of 512 bytes is written whole or not at all, and writing a sector again
-//! with a longer tail does not harm what it held ("powersafe overwrite").
+//! The format assumes that a 512-byte sector is written atomically, and that rewriting a sector
+//! with more data appended does not harm its earlier contents ("powersafe overwrite").
 
 use super::record::{u32_at, u64_at};
 
-/// What a disk writes whole or not at all.
+/// Size of a disk sector, which is assumed to be written atomically.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// Size of a group's head, and what groups are aligned to.
+/// Size of a write batch's header, and the alignment of batches in the file.
 pub(super) const GROUP_HEADER_BYTES: usize = 32;
 
-/// The largest body of a group.
+/// Maximum size of the body of a write batch.
 pub(super) const MAX_BODY_BYTES: usize = 1024 * 1024 * 1024;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RGrp");
 const PADDING_BYTE: u8 = 0xA5;
-// The last byte of a head is never zero, nor made zero by one bit, so that a head of which only the
-// front was written is told from one that was damaged.
+// The last byte of a header is never zero, even after one bit flip, so that a partly written header
+// can be told from a damaged one.
 const KIND_GROUP: u16 = 0xA501;
 const KIND_MARK: u16 = 0xA502;
 const KIND_CONTINUED: u16 = 0xA503;
 
-/// What a head stands for.
+/// Distinguishes the header of a write batch from the two kinds of end marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GroupKind {
-    /// A group: its body follows.
+    /// A write batch, whose body follows the header.
     Group,
-    /// All groups below were synced; none follows yet.
+    /// An end marker: all earlier batches were synced, and no batch follows yet.
     Mark,
-    /// All groups below were synced; the next one is in the next file.
+    /// A continuation marker: all earlier batches were synced, and the next batch is in the next
+    /// file.
     Continued,
 }
 
@@ -72,39 +73,36 @@ impl GroupKind {
     }
 }
 
-/// The decoded head of a group.
+/// The decoded header of a write batch (a group) or of an end marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GroupHeader {
-    /// Its number; rises by one from group to group, across segments.
+    /// Sequence number of the batch, which increases by one per batch across all segments.
     pub group: u64,
-    /// Length of the body, fill included.
+    /// Length of the body, including padding.
     pub body_bytes: u32,
-    /// Records in the body.
+    /// Number of records in the body.
     pub records: u32,
-    /// Checksum of the body.
     pub body_crc: u32,
-    /// Sectors (or the parts of sectors) of the body that are all zero although written; stops
-    /// counting at its maximum.
+    /// Number of sectors, or partial sectors, of the body that were written as all zeros. Saturates
+    /// at `u16::MAX`.
     pub zero_sectors: u16,
-    /// What it stands for.
     pub kind: GroupKind,
 }
 
-/// What 32 bytes are, where a head should be.
+/// The result of decoding 32 bytes in which a batch header is expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DecodedHeader {
-    /// An intact head.
     Intact(GroupHeader),
-    /// Never written, or its sector was lost.
+    /// All zeros: the header was never written, or its sector was lost.
     Absent,
-    /// Only the front was written (a process killed in the middle of a write).
+    /// Only the first part was written, because the process was killed during the write.
     Partial,
-    /// Written once, and not what was written.
+    /// The header was written completely, and corrupted later.
     Damaged,
 }
 
 impl GroupHeader {
-    /// Its 32 bytes.
+    /// Encodes the header, with a checksum that includes `salt`.
     pub(super) fn encode(&self, salt: u64) -> [u8; GROUP_HEADER_BYTES] {
         let mut out = [0u8; GROUP_HEADER_BYTES];
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
@@ -119,7 +117,7 @@ impl GroupHeader {
         out
     }
 
-    /// Reads 32 bytes.
+    /// Decodes a header from the first 32 bytes of `bytes`.
     pub(super) fn decode(bytes: &[u8], salt: u64) -> DecodedHeader {
         if bytes.len() < GROUP_HEADER_BYTES || bytes[..GROUP_HEADER_BYTES].iter().all(|b| *b == 0) {
             return DecodedHeader::Absent;
@@ -144,17 +142,18 @@ impl GroupHeader {
         })
     }
 
-    /// Whether 32 bytes look enough like a head to be worth checking.
+    /// True if `bytes` is long enough for a header and starts with the magic number.
     pub(super) fn has_magic(bytes: &[u8]) -> bool {
         bytes.len() >= GROUP_HEADER_BYTES && u32_at(bytes, 0) == MAGIC
     }
 
-    /// A mark: all groups below `group` were synced.
+    /// Returns an end marker, which states that all batches before `group` were synced.
     pub(super) fn mark(group: u64) -> Self {
         Self::without_body(group, GroupKind::Mark)
     }
 
-    /// A continuation: all groups below `group` were synced, and it is in the next file.
+    /// Returns a continuation marker, which states that all batches before `group` were synced and
+    /// that `group` is in the next file.
     pub(super) fn continued(group: u64) -> Self {
         Self::without_body(group, GroupKind::Continued)
     }
@@ -164,8 +163,9 @@ impl GroupHeader {
     }
 }
 
-/// Makes a group in place: `out` holds room for a head and then the records, encoded. Adds the fill
-/// and writes the head; `offset` is where in the file the group will lie.
+/// Completes a write batch in place by adding the padding and filling in the header. `out` must
+/// contain space for the header, followed by the encoded records. `offset` is the batch's position
+/// in the file.
 pub(super) fn seal_group(out: &mut Vec<u8>, group: u64, records: u32, salt: u64, offset: u64) {
     let fill = GROUP_HEADER_BYTES - out.len() % GROUP_HEADER_BYTES;
     out.resize(out.len() + fill, PADDING_BYTE);
@@ -181,20 +181,21 @@ pub(super) fn seal_group(out: &mut Vec<u8>, group: u64, records: u32, salt: u64,
     out[..GROUP_HEADER_BYTES].copy_from_slice(&head.encode(salt));
 }
 
-/// Checksum of a body; knows salt and group, so that a body is good in its own place only.
+/// Computes a body's checksum. It includes the salt and the batch number, so that a body is valid
+/// only in its own position.
 pub(super) fn body_crc(salt: u64, group: u64, body: &[u8]) -> u32 {
     let seed = crc32c::crc32c_append(salted_crc(salt, &group.to_le_bytes()), b"body");
     crc32c::crc32c_append(seed, body)
 }
 
-/// Why a body with a wrong checksum can be the rest of an unfinished write.
+/// True if a body with a wrong checksum could be the result of an interrupted write.
 pub(super) fn may_be_torn(head: &GroupHeader, body: &[u8], offset: u64) -> bool {
-    // Only the front was written, or a sector of the middle is missing.
+    // Either the end of the body or a sector in its middle was not written.
     body.last() == Some(&0) || zero_sectors(body, offset) > head.zero_sectors
 }
 
-/// Counts the sectors, or parts of sectors, of `bytes` that are all zero; `offset` is where in the
-/// file they lie.
+/// Counts the sectors and partial sectors of `bytes` that are all zero. `offset` is the position of
+/// `bytes` in the file.
 fn zero_sectors(bytes: &[u8], offset: u64) -> u16 {
     let first = (SECTOR_BYTES - offset % SECTOR_BYTES) as usize;
     let (front, rest) = bytes.split_at(first.min(bytes.len()));

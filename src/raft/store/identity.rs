@@ -1,8 +1,8 @@
-//! The identity of a disk: its cluster, its node, its own id, and how often it was started.
+//! The identity file of a coordinator's data directory: its cluster, coordinator id, disk id and
+//! boot counter.
 //!
-//! An identity must never be invented beside data that is already there. The count of starts must
-//! be durable before any other node is told of it: it reveals a disk that went back in time
-//! (protocol.md B).
+//! A new identity is never created next to existing data. The boot counter is made durable before
+//! other coordinators learn of it, because they use it to detect a disk that was rolled back.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,44 +12,46 @@ use regent_core::id::NodeId;
 use super::vfs::{OpenMode, Vfs};
 use super::{LOG_DIR, SNAPSHOT_DIR, segment, snapshot};
 
-/// What the disk says about itself.
+/// The contents of a data directory's identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskIdentity {
     /// The cluster's name.
     pub cluster: String,
-    /// The node id, never given to another disk.
+    /// The coordinator id, which is never reused for another disk.
     pub node: NodeId,
-    /// Random, made once with the directory.
+    /// A random id that is generated once, when the directory is created.
     pub disk: u64,
-    /// Starts so far, this one included. It is durable before any other node is told of it.
+    /// Number of starts, including the current one. It is durable before any other coordinator
+    /// learns of it.
     pub boots: u64,
-    /// How far its log has come.
+    /// Whether the directory's Raft log has been created.
     pub log: LogCreationState,
 }
 
-/// How far the log of a directory has come.
+/// Records whether a data directory's Raft log has been created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogCreationState {
-    /// None was made yet.
+    /// No log has been created yet.
     None,
-    /// A restore is writing a new life here. Until it is done nothing may start: what lies here is
-    /// less than was restored, and beside it a new empty cluster would begin.
+    /// A restore is writing to this directory. The coordinator must not start yet, because it would
+    /// use incomplete data or form a new, empty cluster.
     Making,
-    /// It was made: from then on, a start that finds none has forgotten its votes.
+    /// The log has been created. If it is missing at a later start, the coordinator has lost its
+    /// votes.
     Made,
 }
 
 impl DiskIdentity {
-    /// The identity of a directory that never started.
+    /// Returns the identity of a directory that has never been used.
     pub fn new(cluster: &str, node: NodeId, disk: u64) -> Self {
         Self { cluster: cluster.to_string(), node, disk, boots: 0, log: LogCreationState::None }
     }
 }
 
-/// Why the identity could not be read or written.
+/// An error while reading or writing the identity file.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskIdentityError {
-    /// The directory belongs to another node or another cluster.
+    /// The directory belongs to another coordinator or another cluster.
     #[error(
         "{path} belongs to {found}, but this coordinator is configured as {expected}; check \
         that it uses the right data directory and configuration file"
@@ -57,52 +59,51 @@ pub enum DiskIdentityError {
     Foreign {
         /// The identity file.
         path: PathBuf,
-        /// What it says.
+        /// The owner according to the identity file.
         found: String,
-        /// What was configured.
+        /// The owner according to the configuration.
         expected: String,
     },
-    /// Damaged, or log and identity are not both there.
+    /// The identity file is damaged, or only one of the log and the identity file exists.
     #[error("{path}: {what}")]
     Corrupt {
         /// The identity file.
         path: PathBuf,
-        /// What is wrong and what to do.
+        /// Describes the problem and how to fix it.
         what: String,
     },
-    /// The disk did not answer.
+    /// A file system operation failed.
     #[error("cannot {doing} {path}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb.
         doing: &'static str,
-        /// On what.
         path: PathBuf,
-        /// What the disk said.
         #[source]
         source: io::Error,
     },
 }
 
-/// Name of the file in the data directory.
+/// Name of the identity file in the data directory.
 pub const IDENTITY_FILE: &str = "identity";
 const HEADER_LINE: &str = "regent node identity 1";
 
-/// What to do with a disk that cannot be trusted.
+/// Advice for the operator when a data directory cannot be trusted.
 const REPLACE_COORDINATOR_HINT: &str = "Keep the directory for analysis, remove the coordinator from the \
                           cluster, and add it again with an empty data directory under a new \
                           coordinator id";
 
-/// Reads the identity in the data directory `dir` and counts this start. Makes one with
-/// `fresh_disk` if the directory is new. `log` is where the log and the snapshots lie.
+/// Reads the identity in the data directory `dir` and increments its boot counter. A new directory
+/// gets an identity with the disk id `fresh_disk`. `log` is the directory that contains the log and
+/// the snapshots.
 ///
-/// Two kinds of directories are refused. A log or a snapshot without an identity holds the data of
-/// an unknown node. An identity that had a log and lost it belongs to a node that has forgotten how
-/// it voted: a snapshot holds no votes.
+/// A log or snapshot without an identity is refused, because its owner is unknown. An identity
+/// whose log is missing is also refused, because the coordinator's votes were stored only in the
+/// log.
 ///
-/// Call it once per start, while no other process uses the directory.
+/// Call this once per start, while no other process uses the directory.
 ///
 /// # Errors
-/// [`IdentityError`]; nothing may start then.
+/// [`DiskIdentityError`], in which case the coordinator must not start.
 pub fn open_identity(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -144,10 +145,11 @@ pub fn open_identity(
     Ok(identity)
 }
 
-/// Reads the identity in `dir`, counting nothing; `None` when there is none.
+/// Reads the identity in `dir` without incrementing the boot counter. Returns `None` if there is no
+/// identity file.
 ///
 /// # Errors
-/// When it cannot be read, or is damaged.
+/// Fails if the file is unreadable or damaged.
 pub fn read_identity(vfs: &dyn Vfs, dir: &Path) -> Result<Option<DiskIdentity>, DiskIdentityError> {
     let path = dir.join(IDENTITY_FILE);
     match vfs.read(&path) {
@@ -159,10 +161,11 @@ pub fn read_identity(vfs: &dyn Vfs, dir: &Path) -> Result<Option<DiskIdentity>, 
     }
 }
 
-/// Refuses an identity of another cluster or node, and one whose restore was interrupted.
+/// Refuses an identity that belongs to another cluster or coordinator, or whose restore was
+/// interrupted.
 ///
 /// # Errors
-/// [`IdentityError::Foreign`], [`IdentityError::Corrupt`].
+/// [`DiskIdentityError::Foreign`] or [`DiskIdentityError::Corrupt`], respectively.
 pub fn check_owner(
     identity: &DiskIdentity,
     path: &Path,
@@ -184,8 +187,8 @@ pub fn check_owner(
     })
 }
 
-/// What lies below the directory of log and snapshots. Locks and half-made files do not count: a
-/// directory that lost everything else still holds them.
+/// Whether a directory contains a Raft log and snapshots. Lock files and temporary files do not
+/// count, because they can remain when everything else is lost.
 struct ExistingData {
     has_log: bool,
     has_snapshots: bool,
@@ -206,10 +209,10 @@ fn corrupt(path: &Path, what: String) -> DiskIdentityError {
     DiskIdentityError::Corrupt { path: path.to_path_buf(), what }
 }
 
-/// Writes the identity so that a power cut leaves the old or the new one, never half of it.
+/// Writes the identity file atomically and durably.
 ///
 /// # Errors
-/// What the disk said; the caller must not go on then.
+/// An I/O error, after which the caller must not continue.
 pub fn write_identity(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -218,7 +221,8 @@ pub fn write_identity(
     replace_atomically(vfs, dir, IDENTITY_FILE, encode(identity).as_bytes())
 }
 
-/// Writes the file `name` in `dir`: a power cut leaves the old one (or none) or this one.
+/// Replaces the file `name` in `dir`, so that a power failure leaves either the previous state or
+/// the complete new file.
 pub(super) fn replace_atomically(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -244,7 +248,7 @@ pub(super) fn io_error<'a>(
     move |source| DiskIdentityError::Io { doing, path: path.to_path_buf(), source }
 }
 
-/// Text, so that it can be read at 3 a.m.; the checksum keeps it from being edited in passing.
+/// Encodes the identity as text that an operator can read. The checksum prevents casual editing.
 fn encode(identity: &DiskIdentity) -> String {
     let DiskIdentity { cluster, node, disk, boots, log } = identity;
     let log = match log {

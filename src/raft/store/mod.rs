@@ -1,22 +1,21 @@
-//! The durable log and snapshots, over a disk that can be simulated.
+//! Durable storage for Raft votes, log entries, snapshots and the identity of the data directory.
 //!
-//! Everything that a node must not forget goes through here: votes, log entries, snapshots and the
-//! identity of the disk. Nothing here knows Raft's types; it keeps bytes, in order, and says
-//! exactly when they are safe. All access to the disk goes through [`vfs::Vfs`], so that a
-//! simulated disk can lose, tear and reorder what was not synced.
+//! The store handles opaque bytes, keeps them in order, and reports exactly when they are durable.
+//! All disk access goes through [`vfs::Vfs`], so that a simulated disk can lose, tear and reorder
+//! unsynced writes.
 //!
-//! | file | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | [`vfs`], [`real_disk`] | the disk as a trait, and the operating system's |
-//! | `spares` | files that are kept for when no other can be opened |
-//! | [`sim_disk`] | a disk in memory with seeded faults and enumerable crash states |
-//! | [`record`], `frame`, [`segment`], `cursor` | the format: records, groups of them, files, order |
-//! | `recover` | reads it back; tells a torn write from damage |
-//! | `outcome` | settings, answers, errors |
-//! | [`wal`] | the log itself: one write and one fdatasync per group |
-//! | [`writer`], [`figures`] | group commit on a thread, or inline for the simulator; its figures |
-//! | [`snapshot`], [`identity`] | snapshot files; which node and cluster this disk belongs to |
-//! | [`quarantine`] | the mark of a disk that went back in time |
+//! | [`vfs`], [`real_disk`] | the file system trait, and its real implementation |
+//! | `spare_descriptors` | reserved file descriptors, for when the process runs out |
+//! | [`sim_disk`] | an in-memory disk with seeded faults and enumerable crash states |
+//! | [`record`], `frame`, [`segment`], `cursor` | the format: records, write batches, files, and entry order |
+//! | `recover` | reads the log at startup, and tells a torn write from corruption |
+//! | `outcome` | options, results and errors |
+//! | [`wal`] | the log itself, with one write and one fdatasync per batch |
+//! | [`writer`], [`stats`] | group commit and its statistics |
+//! | [`snapshot`], [`identity`] | snapshot files; the coordinator and cluster that own the directory |
+//! | [`quarantine`] | the marker file of a disk that was rolled back |
 
 mod cursor;
 mod frame;
@@ -38,7 +37,7 @@ pub mod vfs;
 pub mod wal;
 pub mod writer;
 
-/// Where the log lives, below the data directory.
+/// Name of the subdirectory that contains the Raft log.
 pub const LOG_DIR: &str = "log";
-/// Where snapshots live, below the data directory.
+/// Name of the subdirectory that contains the Raft snapshots.
 pub const SNAPSHOT_DIR: &str = "snapshots";

@@ -1,19 +1,17 @@
-//! What the log is told and what it answers: settings, what was read back, and why not.
-//!
-//! The messages are written for the operator who has to act on them.
+//! The options, recovery result and error types of the Raft write-ahead log. The error messages are
+//! written for the operator who must act on them.
 
 use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 
-/// Settings of a log.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// Size of a segment file in bytes; a larger group gets a larger segment.
+    /// Size of a segment file in bytes. A write batch that does not fit gets a larger segment.
     pub segment_bytes: u64,
-    /// Mixed into every checksum, so that bytes of another log, or bytes that a client made up,
-    /// are never read as records. Random in production; fixed in a simulation.
+    /// Mixed into every checksum, so that data from another log or crafted by a client is never
+    /// mistaken for records. Random in production, and fixed in simulations.
     pub salt: u64,
 }
 
@@ -23,32 +21,34 @@ impl Default for WalOptions {
     }
 }
 
-/// What a log held when it was opened.
+/// The contents of the Raft log that were recovered when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredLog {
     /// The newest vote.
     pub vote: Option<Bytes>,
-    /// The newest committed mark.
+    /// The most recently recorded commit position.
     pub committed: Option<Bytes>,
-    /// The newest purge mark: index and the log id given with it.
+    /// The index and encoded log id up to which entries were purged.
     pub purged: Option<(u64, Bytes)>,
-    /// The entries above the purge mark, in order, without holes.
+    /// The entries after the purged index, in order and without gaps.
     pub entries: Vec<(u64, Bytes)>,
-    /// Bytes of an unfinished group that were cut from the end; no acknowledged record was there.
+    /// Number of bytes of an unfinished write that were discarded from the end. They contained no
+    /// acknowledged record.
     pub discarded_bytes: u64,
-    /// There was no log; an empty one was made. Never so where [`super::wal::Presence::Required`].
+    /// True if no log existed and an empty one was created. Never true with
+    /// [`super::wal::LogPresence::Required`].
     pub created: bool,
 }
 
 impl RecoveredLog {
-    /// Whether more was cut than the mark that ends each log at rest.
+    /// True if recovery discarded more than the end marker of a cleanly closed log.
     pub fn discarded_torn_write(&self) -> bool {
         self.discarded_bytes > super::frame::GROUP_HEADER_BYTES as u64
     }
 }
 
-/// Why a log did not open. None of these may be worked around by starting empty: the node might
-/// vote twice in one term.
+/// The reason why the Raft log could not be opened. Starting with an empty log is never a valid
+/// workaround, because the coordinator might vote twice in one term.
 #[derive(Debug, thiserror::Error)]
 pub enum WalOpenError {
     /// Acknowledged records are damaged or missing.
@@ -60,25 +60,25 @@ pub enum WalOpenError {
     Corrupt {
         /// The damaged file.
         file: PathBuf,
-        /// Where in it.
+        /// Byte offset of the damage in the file.
         offset: u64,
-        /// What was found, and what was expected.
+        /// Describes what was found and what was expected.
         what: String,
     },
-    /// Written by a version that this one does not know.
+    /// The log was written in a newer format than this release supports.
     #[error(
         "{file} has Raft log format {found}, but this release reads only formats up to {known}: \
          upgrade Regent first"
     )]
     Version {
-        /// The file.
         file: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
         /// The newest format that this version reads.
         known: u32,
     },
-    /// There is no log where one must be. Making an empty one would forget how this node voted.
+    /// A log that must exist is missing. Creating an empty one would forget how this coordinator
+    /// voted.
     #[error(
         "there is no log in {dir}, although this coordinator had a Raft log, which also recorded \
          its votes. If its file system is not mounted, or it was moved, bring it back and start \
@@ -86,38 +86,34 @@ pub enum WalOpenError {
          cluster, and add it again with an empty data directory under a new coordinator id"
     )]
     Missing {
-        /// Where it should be.
+        /// The directory in which the log was expected.
         dir: PathBuf,
     },
     /// Another process has the directory open.
     #[error("{dir} is in use by another process")]
-    Locked {
-        /// The directory.
-        dir: PathBuf,
-    },
-    /// The disk did not answer.
+    Locked { dir: PathBuf },
+    /// A file system operation failed.
     #[error("cannot {doing} {path}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb.
         doing: &'static str,
-        /// On what.
         path: PathBuf,
-        /// What the disk said.
         #[source]
         source: io::Error,
     },
 }
 
-/// Why an append was not done.
+/// The reason why an append to the Raft log failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WalError {
-    /// No space. Nothing of the append is durable or visible; the same append may be tried again.
+    /// The disk is full. Nothing of the append is durable or visible, and it may be retried.
     #[error("no disk space left for the Raft log: {0}")]
     Full(String),
-    /// The caller broke the order of entries (a hole, or an index twice). Nothing was written.
+    /// The records are invalid, for example because of a gap or a repeated index. Nothing was
+    /// written.
     #[error("the Raft log rejected the write: {0}")]
     Invalid(String),
-    /// The disk failed. What is durable is unknown; the log refuses everything from now on.
+    /// The disk has failed, and its contents are unknown. The log refuses all further writes.
     #[error("the Raft log has failed: {0}")]
     Fatal(String),
 }

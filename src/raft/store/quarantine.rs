@@ -1,7 +1,8 @@
-//! The mark of a disk that went back in time: a node that finds it votes no more.
+//! The marker file that stops a coordinator from voting after its disk was found to be rolled back.
 //!
-//! The mark is on disk, because a restart must not lift the quarantine. The boot counter rises with
-//! each start, and the nodes that know what the disk has promised may be down the next time.
+//! The marker is stored on disk so that a restart cannot end the quarantine. The rollback might not
+//! be detected again, because each start increases the boot counter, and the coordinators that know
+//! the disk's earlier state may be down.
 
 use std::io;
 use std::path::Path;
@@ -9,16 +10,17 @@ use std::path::Path;
 use super::identity::{DiskIdentityError, io_error, replace_atomically};
 use super::vfs::Vfs;
 
-/// Name of the file in the data directory.
+/// Name of the quarantine marker file in the data directory.
 pub const QUARANTINE_FILE: &str = "quarantined";
-/// No reason is longer; a file that is was not written here.
+/// Maximum length of the reason that is taken from the marker file. Regent never writes a longer
+/// one.
 const MAX_REASON_BYTES: usize = 64 * 1024;
 
-/// Why the data directory `dir` is in quarantine; `None` when it is not. A mark that cannot be
-/// understood is a mark.
+/// Returns the reason why the data directory `dir` is quarantined, or `None` if it is not. A marker
+/// file with garbled contents still counts.
 ///
 /// # Errors
-/// What the disk said; whether there is a mark is unknown then.
+/// An I/O error, in which case the quarantine status is unknown.
 pub fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, DiskIdentityError> {
     let path = dir.join(QUARANTINE_FILE);
     match vfs.read(&path) {
@@ -31,18 +33,18 @@ pub fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, DiskIdentityErr
     }
 }
 
-/// Marks `dir`; durable when it returns.
+/// Durably marks `dir` as quarantined for the reason `why`.
 ///
 /// # Errors
-/// What the disk said.
+/// An I/O error.
 pub fn mark(vfs: &dyn Vfs, dir: &Path, why: &str) -> Result<(), DiskIdentityError> {
     replace_atomically(vfs, dir, QUARANTINE_FILE, format!("{why}\n").as_bytes())
 }
 
-/// Takes the mark away: a new life of the cluster begins here. Durable when it returns.
+/// Durably removes the quarantine marker, when a new cluster incarnation starts in this directory.
 ///
 /// # Errors
-/// What the disk said.
+/// An I/O error.
 pub fn lift(vfs: &dyn Vfs, dir: &Path) -> Result<(), DiskIdentityError> {
     let path = dir.join(QUARANTINE_FILE);
     match vfs.remove(&path) {

@@ -1,8 +1,8 @@
-//! The operating system's file system behind [`Vfs`].
+//! Implements [`Vfs`] with the operating system's file system.
 //!
-//! It must not buffer: what the store wrote is in the kernel when the call returns, and
-//! `sync_data` is `fdatasync`, nothing weaker. Files belong to this user alone, whatever the umask: the
-//! log holds all that the cluster knows.
+//! Writes are not buffered in the process, and `sync_data` is a real `fdatasync`. Files are
+//! accessible only to their owner regardless of the umask, because the Raft log contains all of the
+//! cluster's data.
 
 use std::any::Any;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -16,21 +16,21 @@ use rustix::io::Errno;
 use super::spare_descriptors::{open_retrying_forever, open_with_retries};
 use super::vfs::{OpenMode, VFile, Vfs};
 
-/// Of a file that is made: reading and writing for its owner.
+/// Permissions of new files: read and write for the owner only.
 const FILE_MODE: u32 = 0o600;
-/// Of a directory that is made.
+/// Permissions of new directories: access for the owner only.
 const DIR_MODE: u32 = 0o700;
 
-/// Files of this machine.
+/// The real file system, as opposed to the simulated disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
 impl RealDisk {
-    /// Closes a directory to every user but its owner. [`Vfs::create_dir_all`] makes directories
-    /// like that, but one of an older release may be open to all.
+    /// Restricts a directory to its owner. [`Vfs::create_dir_all`] already does so, but an older
+    /// release may have created the directory with wider permissions.
     ///
     /// # Errors
-    /// The system's.
+    /// An I/O error.
     pub fn restrict_to_owner(&self, dir: &Path) -> io::Result<()> {
         if fs::metadata(dir)?.permissions().mode() & 0o077 != 0 {
             fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))?;
@@ -55,7 +55,7 @@ impl Vfs for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in open_with_retries(|| fs::read_dir(dir))? {
-            // Names that are not UTF-8 are none of ours.
+            // Regent never creates a file name that is not UTF-8.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -84,7 +84,7 @@ impl Vfs for RealDisk {
             at = path.parent();
         }
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)?;
-        // A new directory's name lies in its parent.
+        // A new directory is durable only after its parent is synced.
         for path in missing.into_iter().rev() {
             let parent = path.parent().filter(|p| !p.as_os_str().is_empty());
             self.sync_dir(parent.unwrap_or(Path::new(".")))?;
@@ -136,7 +136,7 @@ impl VFile for RealFile {
     fn allocate(&mut self, len: u64) -> io::Result<()> {
         match fallocate(&self.0, FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(()),
-            // Not every file system can: then the zeros are written.
+            // Not every file system supports `fallocate`, so fall back to writing zeros.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
                 const STEP: u64 = 1024 * 1024;
                 let zeros = vec![0u8; STEP.min(len) as usize];

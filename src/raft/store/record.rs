@@ -1,42 +1,43 @@
-//! Records: what the log remembers, and their bytes inside a group.
+//! The records of the Raft write-ahead log, and their encoding within a write batch.
 //!
-//! A record has no checksum of its own: it is covered by the one of its group (see `frame`).
-//! Decoding never trusts a length; whatever it is given, it answers or refuses.
+//! Records have no checksum of their own, because the batch's checksum covers them (see `frame`).
+//! Decoding validates every length, and returns an error instead of panicking.
 
 use bytes::Bytes;
 
-/// One thing to remember.
+/// One record in the Raft write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RaftLogRecord {
-    /// A log entry. Indexes have no holes: each is one above the last.
+    /// A Raft log entry. Its index must be one higher than that of the previous entry.
     Entry {
-        /// Its index.
         index: u64,
-        /// Its bytes, opaque here.
+        /// The encoded entry, which the store does not interpret.
         bytes: Bytes,
     },
-    /// All entries above `index` are void; all of them if `None`.
+    /// Discards all entries after `index`, or all entries if `index` is `None`.
     TruncateAfter {
-        /// The last index that stays.
+        /// The last index that is kept.
         index: Option<u64>,
     },
-    /// The vote; the newest one counts.
+    /// The coordinator's Raft vote. The newest such record is the valid one.
     Vote(Bytes),
-    /// What is known committed; the newest one counts. A hint, but kept like everything else.
+    /// The last known commit position. It is only a hint, and the newest such record is the valid
+    /// one.
     Committed(Bytes),
-    /// All entries up to `index` are covered by a snapshot and may go.
+    /// States that a snapshot contains all entries up to `index`, so that they may be deleted.
     Purge {
-        /// The last index that goes.
+        /// The last index that may be deleted.
         index: u64,
-        /// The log id as the layer above writes it, opaque here.
+        /// The encoded log id, which the store does not interpret.
         bytes: Bytes,
     },
 }
 
-/// Bytes in front of each record's payload: length, kind, three zeros, index.
+/// Size of a record's header: length, kind, three zero bytes, and index.
 pub(super) const RECORD_HEADER_BYTES: usize = 16;
 
-/// The largest payload of one record. Far above what an entry may be; keeps lengths in range.
+/// Maximum payload of one record. It is far above the entry size limit, and prevents length
+/// overflows.
 pub const MAX_RECORD_BYTES: usize = 256 * 1024 * 1024;
 
 const ENTRY: u8 = 1;
@@ -48,13 +49,13 @@ const PURGE: u8 = 6;
 const POSITION: u8 = 7;
 const POSITION_EMPTY: u8 = 8;
 
-/// What lies in a group: what the caller gave, or what the log itself put at the head of a segment.
+/// An item in a write batch: a caller's record, or the position that the log writes at the start of
+/// each segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoredRecord {
-    /// From the caller.
     Record(RaftLogRecord),
-    /// The index of the last entry before this segment, so that a segment can be read without the
-    /// ones before it.
+    /// The index of the last entry before this segment, so that the segment can be read without its
+    /// predecessors.
     Position(Option<u64>),
 }
 
@@ -80,7 +81,7 @@ pub(super) fn encode_position(last: Option<u64>, out: &mut Vec<u8>) {
     }
 }
 
-/// The payload of a record.
+/// Returns the size of a record's payload.
 pub(super) fn payload_bytes(record: &RaftLogRecord) -> usize {
     match record {
         RaftLogRecord::Entry { bytes, .. }
@@ -99,8 +100,8 @@ fn write_record(out: &mut Vec<u8>, kind: u8, index: u64, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Reads `count` records from a group's body; what follows them is padding. The payloads share the
-/// body's memory. The error is for people.
+/// Decodes `count` records from a write batch's body, and passes them to `each`. The payloads share
+/// the body's memory, and trailing padding is ignored.
 pub(super) fn decode_records(
     body: &Bytes,
     count: u32,

@@ -1,9 +1,8 @@
-//! Reads a log back, and decides the one hard question: was what is broken ever acknowledged?
+//! Reads the Raft log at startup, and decides whether invalid data in it was ever acknowledged.
 //!
-//! If not, it is the rest of a write that a power cut interrupted, and is cut off. If it was, the
-//! node must not go on: a vote may be among it, and a node that forgets a vote can help to elect
-//! two leaders in one term. When in doubt this file refuses. How the two are told apart is in
-//! [`super::frame`].
+//! An unacknowledged write that a power failure interrupted is discarded. Any other damage, and any
+//! doubtful case, prevents startup, because a coordinator that forgets a vote can help to elect two
+//! leaders in one term. [`super::frame`] explains how the cases are told apart.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,54 +17,55 @@ use super::sabotage::{self, Sabotage};
 use super::segment::{self, HEADER_BYTES, SegmentHeader, SegmentHeaderError};
 use super::vfs::{OpenMode, VFile, Vfs};
 
-/// How much of the tail is looked at in one go; a multiple of the size of a head.
+/// Number of bytes read at a time when scanning past the log's end. It is a multiple of the batch
+/// header size.
 const TAIL_STEP_BYTES: usize = 256 * 1024;
 
-/// A segment before the last one.
+/// A segment that is no longer written to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClosedSegment {
-    /// Its number.
     pub number: u64,
-    /// The highest entry in it, even if it was truncated later.
+    /// The highest entry index in the segment, even if that entry was truncated later.
     pub max_index: Option<u64>,
 }
 
-/// What was found in the directory of a log.
+/// The result of reading a log directory: the recovered records, and the position at which writing
+/// continues.
 pub(super) struct ScannedLog {
     pub recovered: RecoveredLog,
     pub cursor: LogCursor,
     pub closed: Vec<ClosedSegment>,
-    /// The last segment, open.
+    /// The open file of the last segment.
     pub file: Box<dyn VFile>,
     pub path: PathBuf,
     pub header: SegmentHeader,
     pub max_index: Option<u64>,
     pub capacity: u64,
-    /// Where the next group goes.
+    /// File offset at which the next write batch starts.
     pub position: u64,
-    /// Its number.
+    /// Sequence number of the next write batch.
     pub next_group: u64,
-    /// Where the last group begins: the only one that may not be on the disk, because each is
-    /// written after the one before it was synced.
+    /// File offset of the last write batch. Only this batch may be unsynced, because each batch is
+    /// written after its predecessor was synced.
     pub last_group_offset: u64,
-    /// Up to where there is something else than zeros.
+    /// File offset at which the non-zero data ends.
     pub dirty_until: u64,
-    /// The segment before the last one, if its continuation is not there: a crash came between.
+    /// The second-to-last segment, if a crash prevented its continuation marker from being written.
     pub unsealed: Option<UnsealedSegment>,
 }
 
-/// A segment that has a successor and does not say so.
+/// A segment that has a successor but no continuation marker.
 pub(super) struct UnsealedSegment {
     pub file: Box<dyn VFile>,
     pub salt: u64,
     pub capacity: u64,
-    /// Where its groups end.
+    /// File offset at which the segment's write batches end.
     pub position: u64,
-    /// The group that its successor begins with.
+    /// Sequence number of the first write batch in the next segment.
     pub next_group: u64,
 }
 
-/// Reads the log in `dir`; `None` if there is none.
+/// Reads the log in `dir`. Returns `None` if there is no log.
 pub(super) fn read_log(vfs: &dyn Vfs, dir: &Path) -> Result<Option<ScannedLog>, WalOpenError> {
     let names = vfs.list(dir).map_err(|e| io_error("list", dir, e))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|n| segment::parse_file_name(n)).collect();
@@ -140,17 +140,18 @@ pub(super) fn read_log(vfs: &dyn Vfs, dir: &Path) -> Result<Option<ScannedLog>, 
     }))
 }
 
-/// Wraps an error of the disk.
+/// Wraps an I/O error with the operation and path that failed.
 pub(super) fn io_error(doing: &'static str, path: &Path, source: io::Error) -> WalOpenError {
     WalOpenError::Io { doing, path: path.to_path_buf(), source }
 }
 
-/// State that is rebuilt record by record.
+/// Rebuilds the log's contents record by record.
 #[derive(Default)]
 struct LogReplay {
     cursor: LogCursor,
     started: bool,
-    /// Entries up to here were in segments that are gone: a purge mark must cover them.
+    /// Entries up to this index were in segments that no longer exist, so a purge record must
+    /// include them.
     absent_until: Option<u64>,
     recovered: RecoveredLog,
     segment_max_index: Option<u64>,
@@ -218,7 +219,7 @@ impl LogReplay {
     }
 }
 
-/// Where the groups of a segment end.
+/// The position at which a segment's write batches end.
 struct SegmentEnd {
     position: u64,
     next_group: u64,
@@ -270,7 +271,8 @@ impl OpenSegment {
         WalOpenError::Corrupt { file: self.path.clone(), offset, what }
     }
 
-    /// Reads groups until `until` (in a segment that has a successor) or until the log ends.
+    /// Replays write batches up to batch number `until`, which is the first of the next segment, or
+    /// to the end of the log if `until` is `None`.
     fn read_groups(
         &mut self,
         replay: &mut LogReplay,
@@ -317,14 +319,15 @@ impl OpenSegment {
         Ok(SegmentEnd { position, next_group: group, last_group_offset, dirty_until: position })
     }
 
-    /// Whether the segment says where its groups end that the log goes on in the next one.
+    /// True if the segment's write batches are followed by a continuation marker.
     fn is_sealed(&mut self, end: &SegmentEnd) -> Result<bool, WalOpenError> {
         let bytes = self.read_bytes(end.position, GROUP_HEADER_BYTES as u64)?;
         let seal = DecodedHeader::Intact(GroupHeader::continued(end.next_group));
         Ok(GroupHeader::decode(&bytes, self.header.salt) == seal)
     }
 
-    /// Reads one group; `None` when the log ends before it, as far as this place can tell.
+    /// Replays the write batch at offset `at`, and returns the offset after it. Returns `None` if
+    /// the log appears to end here.
     fn read_group(
         &mut self,
         at: u64,
@@ -394,10 +397,10 @@ impl OpenSegment {
         Ok(Some(end))
     }
 
-    /// Looks behind the end for the proof that it is not the end; returns up to where there is
-    /// something else than zeros.
+    /// Scans the rest of the file for a later batch, which would prove that batch `group` was
+    /// acknowledged and is damaged. Returns the offset at which the non-zero data ends.
     fn check_tail(&mut self, from: u64, group: u64) -> Result<u64, WalOpenError> {
-        // One buffer for all: a fresh one for each step costs more in page faults than the reading.
+        // Reuse one buffer, because the page faults of a new buffer would cost more than the read.
         let mut buffer = vec![0u8; TAIL_STEP_BYTES];
         let mut dirty_until = from;
         let mut at = from;
@@ -410,7 +413,7 @@ impl OpenSegment {
             if got == 0 {
                 break;
             }
-            // Zero nearly always, and far the longest part of most files.
+            // Fast path: the tail is usually most of the file, and nearly always all zeros.
             let slots = if frame::is_zero(bytes) { &[] } else { bytes };
             for (nth, slot) in slots.chunks(GROUP_HEADER_BYTES).enumerate() {
                 let offset = at + (nth * GROUP_HEADER_BYTES) as u64;
@@ -458,8 +461,8 @@ fn open_header(vfs: &dyn Vfs, path: &Path) -> Result<(SegmentHeader, ChunkedRead
     }
 }
 
-/// Reads a file in large chunks and hands out slices of them: entries keep a chunk alive, not the
-/// whole segment, and nothing is copied.
+/// Reads a file in large chunks and returns slices of them without copying. An entry therefore
+/// keeps only its chunk in memory, and not the whole segment.
 struct ChunkedReader {
     file: Box<dyn VFile>,
     file_bytes: u64,
@@ -474,7 +477,7 @@ impl ChunkedReader {
         Ok(Self { file_bytes: file.len()?, file, chunk: Bytes::new(), chunk_offset: 0 })
     }
 
-    /// The bytes at `at`; fewer than asked for only at the end of the file.
+    /// Returns `bytes` bytes from offset `at`, or fewer at the end of the file.
     fn read_bytes(&mut self, at: u64, bytes: u64) -> io::Result<Bytes> {
         let bytes = bytes.min(self.file_bytes.saturating_sub(at));
         let chunk_end = self.chunk_offset + self.chunk.len() as u64;

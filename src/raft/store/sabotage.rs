@@ -1,23 +1,22 @@
-//! Deliberate faults of the store, for tests only: each must be caught by the enumeration of crash
-//! states, or the enumeration proves nothing. Outside tests every question is answered "no" at
-//! compile time.
+//! Deliberate bugs that tests can enable in the store. The crash-state enumeration must catch each
+//! one, which shows that it can find real bugs. Outside tests they are disabled at compile time.
 
-/// A deliberate fault.
+/// A bug that a test can deliberately enable in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sabotage {
     /// Records are acknowledged before they are synced.
     AckBeforeSync,
-    /// Groups that hold nothing but votes are not synced.
+    /// Write batches that contain only votes are not synced.
     VoteNotSynced,
-    /// A torn group at the end is read as if it were whole.
+    /// A torn write batch at the end of the log is read as if it were complete.
     TornTailAccepted,
-    /// Wrong checksums of bodies are overlooked.
+    /// Wrong body checksums are ignored.
     CrcIgnored,
     /// The directory is not synced after a segment was added.
     DirNotSynced,
-    /// What was read back is not synced before it is used.
+    /// Recovered data is not synced before it is used.
     RecoveredNotSynced,
-    /// The mark behind what was read back is written before that is synced.
+    /// The end marker is written before the recovered data is synced.
     MarkedBeforeSynced,
 }
 
@@ -26,20 +25,20 @@ thread_local! {
     static ACTIVE: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
 }
 
-/// Whether this fault is switched on.
+/// True if a test has enabled this bug on the current thread.
 #[cfg(test)]
 pub(super) fn is(fault: Sabotage) -> bool {
     ACTIVE.with(|active| active.get() == Some(fault))
 }
 
-/// Whether this fault is switched on: never.
+/// Always false outside tests.
 #[cfg(not(test))]
 #[inline(always)]
 pub(super) fn is(_fault: Sabotage) -> bool {
     false
 }
 
-/// Runs `work` with a fault switched on, on this thread.
+/// Runs `work` with a deliberate bug enabled on the current thread.
 #[cfg(test)]
 pub(super) fn with<T>(fault: Option<Sabotage>, work: impl FnOnce() -> T) -> T {
     struct Restore;

@@ -1,9 +1,8 @@
-//! Segment files: their names, their header, and making one so that it appears complete or not at
-//! all.
+//! Names, headers and creation of the Raft log's segment files.
 //!
-//! A segment appears under its own name only after its header and its first group (the state that
-//! lets everything before it be deleted) are synced. So a named file without them is damage, never
-//! a crash.
+//! A segment gets its final name only after its header and first write batch are synced. That batch
+//! repeats the state that allows earlier segments to be deleted. A named segment without them is
+//! therefore damaged, and cannot be the result of a crash.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,46 +12,48 @@ use super::frame::{self, SECTOR_BYTES};
 use super::record::{u32_at, u64_at};
 use super::vfs::{OpenMode, VFile, Vfs};
 
-/// The format that this version writes, and the newest that it reads. Format 2 closes a segment
-/// with a continuation (see `frame`); format 1, which has none, is read as well.
+/// The segment format that this release writes, and the newest that it reads. Format 2 closes a
+/// segment with a continuation marker (see `frame`). Format 1 has no such marker, and is still
+/// read.
 pub const FORMAT: u32 = 2;
 
-/// Bytes of the header; the first group follows.
+/// Size of the segment header, which the first write batch follows.
 pub(super) const HEADER_BYTES: u64 = SECTOR_BYTES;
 
-/// A segment that is being made because it is needed now.
+/// Temporary file name of a segment that is created on demand.
 pub(super) const NEW_SEGMENT_FILE: &str = "wal-new.tmp";
-/// A segment that is being made ahead of need.
+/// Temporary file name of a segment that is preallocated in the background.
 pub(super) const PREALLOCATED_SEGMENT_FILE: &str = "wal-ahead.tmp";
 
 const MAGIC: &[u8; 8] = b"RegntWAL";
 const HEADER_USED_BYTES: usize = 52;
-/// One step of zeroing a segment ahead: small, so that a group's fdatasync never waits long for it.
+/// Number of bytes zeroed per preallocation step. It is small, so that the log's own fdatasync
+/// never waits long.
 const ZERO_STEP_BYTES: u64 = 1024 * 1024;
 
 /// The header of a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// Number of the segment; from 1, without gaps.
+    /// Sequence number of the segment, starting at 1 and without gaps.
     pub number: u64,
-    /// Number of its first group; all groups below it are in earlier segments, acknowledged.
+    /// Number of the segment's first write batch. All earlier batches are in earlier segments, and
+    /// were acknowledged.
     pub first_group: u64,
-    /// Mixed into the checksums of its groups.
+    /// Mixed into the checksums of the segment's write batches.
     pub salt: u64,
-    /// Size of the file. A shorter file was cut by something other than this log.
+    /// Size of the file. A shorter file was truncated by something other than Regent.
     pub bytes: u64,
 }
 
-/// Why a header could not be read.
+/// The reason why a segment header could not be decoded.
 pub(super) enum SegmentHeaderError {
-    /// Written by a newer version.
+    /// A newer release wrote the segment, in this format.
     Version(u32),
-    /// Damaged.
     Damaged(&'static str),
 }
 
 impl SegmentHeader {
-    /// Its bytes, one sector.
+    /// Encodes the header, which fills one sector.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0u8; HEADER_BYTES as usize];
         out[0..8].copy_from_slice(MAGIC);
@@ -66,7 +67,6 @@ impl SegmentHeader {
         out
     }
 
-    /// Reads a header.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, SegmentHeaderError> {
         if bytes.len() < HEADER_BYTES as usize {
             return Err(SegmentHeaderError::Damaged("the file is shorter than its header"));
@@ -93,12 +93,12 @@ impl SegmentHeader {
     }
 }
 
-/// The name of segment `number`.
+/// Returns the file name of segment `number`.
 pub(super) fn file_name(number: u64) -> String {
     format!("wal-{number:016x}.log")
 }
 
-/// The number in a segment's name, if it is one.
+/// Parses the segment number from a file name. Returns `None` if the file is not a segment.
 pub(super) fn parse_file_name(name: &str) -> Option<u64> {
     let hex = name.strip_prefix("wal-")?.strip_suffix(".log")?;
     if hex.len() != 16 || hex.bytes().any(|b| b.is_ascii_uppercase()) {
@@ -107,8 +107,7 @@ pub(super) fn parse_file_name(name: &str) -> Option<u64> {
     u64::from_str_radix(hex, 16).ok()
 }
 
-/// Whether `dir` holds a log: a named segment, which is complete. A lock, or what a crash left
-/// half-made, is none.
+/// True if `dir` contains at least one segment. Lock files and temporary files do not count.
 pub(super) fn exists_in(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
     match vfs.list(dir) {
         Ok(names) => Ok(names.iter().any(|name| parse_file_name(name).is_some())),
@@ -117,8 +116,8 @@ pub(super) fn exists_in(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Salt of a segment: differs from segment to segment, so that a block of an older one that comes
-/// back under a newer name is not read as its own.
+/// Derives a different salt for each segment, so that a stale disk block from an older segment is
+/// never accepted as part of a newer one.
 pub(super) fn derive_salt(log_salt: u64, number: u64) -> u64 {
     (log_salt ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ number.rotate_left(32)
 }
@@ -131,7 +130,8 @@ pub struct ZeroedFile {
 }
 
 impl ZeroedFile {
-    /// Makes one now. Its space is reserved, but not written, because a caller waits.
+    /// Creates the file on demand. Its space is reserved but not written, because a caller is
+    /// waiting.
     pub(super) fn create_now(vfs: &dyn Vfs, dir: &Path, bytes: u64) -> io::Result<Self> {
         let path = dir.join(NEW_SEGMENT_FILE);
         let made = vfs.open(&path, OpenMode::Create).and_then(|mut file| {
@@ -141,7 +141,7 @@ impl ZeroedFile {
         match made {
             Ok(file) => Ok(Self { file, path, bytes }),
             Err(error) => {
-                // A half-made file would only take the space that is missing.
+                // Remove the incomplete file, because it would only waste scarce disk space.
                 let _ = vfs.remove(&path);
                 Err(error)
             }
@@ -149,8 +149,8 @@ impl ZeroedFile {
     }
 }
 
-/// A segment that is being zeroed ahead of need, step by step: overwriting zeros is 1.4 times as
-/// fast as extending a file, because no metadata changes. It may run on another thread.
+/// Zeroes the next segment in advance, step by step and possibly on another thread. Overwriting
+/// zeros is 1.4 times as fast as extending a file, because no metadata changes.
 pub struct SegmentPreallocation {
     vfs: Arc<dyn Vfs>,
     path: PathBuf,
@@ -164,8 +164,8 @@ impl SegmentPreallocation {
         Self { vfs, path: dir.join(PREALLOCATED_SEGMENT_FILE), bytes, file: None, written: 0 }
     }
 
-    /// Zeroes a bit more; the file when it is done. After an error the half-made file is gone; the
-    /// preparation may be begun anew at any time.
+    /// Zeroes the next part of the file, and returns the file once it is complete. An error removes
+    /// the incomplete file, and the preallocation can then start again.
     pub fn step(&mut self) -> io::Result<Option<ZeroedFile>> {
         let result = self.try_step();
         if result.is_err() {
@@ -176,7 +176,7 @@ impl SegmentPreallocation {
         result
     }
 
-    /// All steps at once.
+    /// Runs all remaining steps and returns the zeroed file.
     pub fn run(&mut self) -> io::Result<ZeroedFile> {
         loop {
             if let Some(done) = self.step()? {

@@ -1,13 +1,11 @@
-//! A disk in memory with seeded faults and enumerable crash states.
+//! A deterministic in-memory disk with seeded faults and enumerable crash states.
 //!
-//! It keeps, for each file, what a power cut certainly leaves, and the list of things done since
-//! the last sync, sector by sector. A crash is a choice: which of those units had reached the disk.
-//! All choices can be listed, so that tests can try every one. No thread, no clock, no randomness
-//! but the seeds it is given: the same calls make the same disk.
+//! For each file it keeps the durable contents and a list of unsynced changes, sector by sector. A
+//! crash chooses which of those changes reached the disk, so tests can try every combination.
 //!
-//! What it assumes of a disk: a sector is written whole or not at all; a rename is atomic; a synced
-//! unit stays. What it does not assume: any order among unsynced units, neither within a file, nor
-//! among files, nor among names.
+//! It assumes that sector writes and renames are atomic, and that synced data survives. It assumes
+//! no order among unsynced changes, whether within a file, between files or between directory
+//! entries.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -20,16 +18,16 @@ use parking_lot::Mutex;
 use super::frame::SECTOR_BYTES;
 use super::vfs::{OpenMode, VFile, Vfs};
 
-/// What a file was asked to change since it was last synced.
+/// An unsynced change to a file, which a crash keeps or loses as a whole.
 #[derive(Clone, Debug)]
 enum FileChange {
-    /// Part of one sector.
+    /// A write within a single sector.
     Write { offset: u64, bytes: Vec<u8> },
-    /// The length.
+    /// A change of the file's length.
     Resize { len: u64 },
 }
 
-/// What a directory was asked to change since it was last synced.
+/// An unsynced change to a directory entry.
 #[derive(Clone, Debug)]
 enum DirectoryChange {
     Link { path: PathBuf, file: u64 },
@@ -48,12 +46,12 @@ impl DirectoryChange {
 
 #[derive(Clone, Debug, Default)]
 struct SimFile {
-    /// What reads see.
+    /// The contents that reads return, including unsynced changes.
     visible: Vec<u8>,
-    /// What is certain to survive.
+    /// The contents that are certain to survive a crash.
     durable: Vec<u8>,
     pending: Vec<FileChange>,
-    /// Units whose sync failed: no later sync will write them, a crash may or may not show them.
+    /// Changes whose sync failed. No later sync writes them, and a crash may or may not keep them.
     failed_sync_changes: Vec<FileChange>,
 }
 
@@ -66,7 +64,7 @@ struct SimDiskState {
     pending_names: Vec<DirectoryChange>,
     dirs: Vec<PathBuf>,
     locks: Vec<PathBuf>,
-    /// Counts crashes; handles of an earlier life are dead.
+    /// Incremented by each crash or kill, which invalidates all earlier handles and locks.
     generation: u64,
     operations: u64,
     power_off_after: Option<u64>,
@@ -77,17 +75,18 @@ struct SimDiskState {
     short_writes: u64,
 }
 
-/// The simulated disk; clones are the same disk.
+/// A handle to a simulated disk. Clones refer to the same disk.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk(Arc<Mutex<SimDiskState>>);
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An independent copy, as it is now; handles stay with the original.
+    /// Returns an independent copy of the disk's current state. Open handles keep referring to the
+    /// original.
     pub fn fork(&self) -> Self {
         let mut disk = self.0.lock().clone();
         disk.generation += 1;
@@ -95,13 +94,13 @@ impl SimDisk {
         Self(Arc::new(Mutex::new(disk)))
     }
 
-    /// Changes made so far, each call that could leave a trace counting one.
+    /// Returns the number of calls so far that could have modified the disk.
     pub fn operations(&self) -> u64 {
         self.0.lock().operations
     }
 
-    /// The power goes off after this many further changes: every later call fails and leaves
-    /// nothing, until [`SimDisk::crash`].
+    /// Cuts the power after this many more changes. Every later change fails without effect, until
+    /// [`SimDisk::crash`] is called.
     pub fn power_off_after(&self, changes: u64) {
         let mut disk = self.0.lock();
         disk.power_off_after = Some(disk.operations + changes);
@@ -112,33 +111,33 @@ impl SimDisk {
         self.0.lock().capacity = bytes;
     }
 
-    /// Bytes of file content now.
+    /// Returns the total size of all files.
     pub fn used_bytes(&self) -> u64 {
         self.0.lock().used()
     }
 
-    /// The next `count` file syncs fail with EIO, and what they should have written is in doubt.
+    /// Makes the next `count` file syncs fail with EIO. Their data may or may not survive a crash.
     pub fn fail_syncs(&self, count: u64) {
         self.0.lock().failing_syncs = count;
     }
 
-    /// The next `count` writes fail with EIO, half-way.
+    /// Makes the next `count` writes fail with EIO after writing about half of their data.
     pub fn fail_writes(&self, count: u64) {
         self.0.lock().failing_writes = count;
     }
 
-    /// The next `count` removals fail with EIO; the files stay.
+    /// Makes the next `count` file removals fail with EIO, and leave the files in place.
     pub fn fail_removes(&self, count: u64) {
         self.0.lock().failing_removes = count;
     }
 
-    /// The next `count` writes stop half-way with "no space", although the space was reserved: thin
-    /// provisioning and copy-on-write file systems do that.
+    /// Makes the next `count` writes fail halfway with "no space" although the space was reserved,
+    /// as can happen with thin provisioning and copy-on-write file systems.
     pub fn cut_writes_short(&self, count: u64) {
         self.0.lock().short_writes = count;
     }
 
-    /// Flips a bit of a file, durably; `false` if there is no such byte.
+    /// Durably flips one bit of a file. Returns false if the file has no such byte.
     pub fn flip_bit(&self, path: &Path, byte: u64, bit: u8) -> bool {
         let mut disk = self.0.lock();
         let Some(file) = disk.names.get(path).copied() else {
@@ -157,7 +156,7 @@ impl SimDisk {
         hit
     }
 
-    /// Replaces a file's content, durably: hostile bytes, a truncated file.
+    /// Durably replaces a file's contents, to simulate corruption or truncation.
     pub fn overwrite(&self, path: &Path, bytes: &[u8]) {
         let mut disk = self.0.lock();
         let id = match disk.names.get(path) {
@@ -170,25 +169,26 @@ impl SimDisk {
         *file = SimFile { visible: bytes.to_vec(), durable: bytes.to_vec(), ..SimFile::default() };
     }
 
-    /// Removes a file, durably, as a person or another program could.
+    /// Durably removes a file, as an operator or another program might.
     pub fn lose_file(&self, path: &Path) {
         let mut disk = self.0.lock();
         disk.names.remove(path);
         disk.durable_names.remove(path);
     }
 
-    /// How many unsynced units a crash now would choose from.
+    /// Returns the number of unsynced changes that a crash could now keep or lose.
     pub fn unsynced_change_count(&self) -> usize {
         self.0.lock().unsynced_change_count()
     }
 
-    /// The power goes off and comes back: of the unsynced units those survive for which `keep`
-    /// says so (it is asked once for each, by number). All handles and locks end.
+    /// Simulates a power failure and restart. `keep` is called with the index of each unsynced
+    /// change, and decides whether it survives. All handles and locks become invalid.
     pub fn crash_keeping(&self, keep: impl FnMut(usize) -> bool) {
         self.0.lock().crash(keep);
     }
 
-    /// A crash that keeps a random part, by seed: sometimes nothing, sometimes everything.
+    /// Simulates a power failure that keeps none, all or a random subset of the unsynced changes,
+    /// depending on `seed`.
     pub fn crash(&self, seed: u64) {
         let mut state = seed;
         let style = split_mix(&mut state) % 4;
@@ -199,8 +199,8 @@ impl SimDisk {
         });
     }
 
-    /// The process is killed, the machine stays up: everything written survives, handles and locks
-    /// end.
+    /// Simulates killing the process while the machine stays up. All writes survive, but handles
+    /// and locks become invalid.
     pub fn kill(&self) {
         let mut disk = self.0.lock();
         disk.generation += 1;
@@ -223,7 +223,7 @@ impl SimDiskState {
         self.next_file
     }
 
-    /// Counts a change; fails when the power is off.
+    /// Counts one modifying operation, or fails if the power is off.
     fn count_operation(&mut self) -> io::Result<()> {
         if self.power_off_after.is_some_and(|at| self.operations >= at) {
             return Err(io::Error::other("the power is off"));
@@ -313,7 +313,7 @@ fn not_found() -> io::Error {
     io::ErrorKind::NotFound.into()
 }
 
-/// SplitMix64: a small generator whose only use is to make the same choices again.
+/// Returns the next value of a SplitMix64 generator, which is used for reproducible choices.
 pub fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut z = *state;
@@ -487,7 +487,7 @@ impl VFile for SimHandle {
             let free = disk.capacity.map(|limit| limit.saturating_sub(disk.used()));
             let file = disk.files.entry(self.file).or_default();
             let grows = (offset + buf.len() as u64).saturating_sub(file.visible.len() as u64);
-            // A full disk takes what still fits, as a real one does.
+            // Like a real disk, a full disk accepts the part that still fits.
             let mut missing = free.map_or(0, |free| grows.saturating_sub(free));
             let fails = disk.failing_writes > 0;
             disk.failing_writes = disk.failing_writes.saturating_sub(1);

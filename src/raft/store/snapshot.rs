@@ -1,8 +1,8 @@
-//! Snapshot files: written aside, checksummed, synced, renamed; the last two are kept.
+//! Stores Raft snapshots as checksummed files, and keeps the newest two.
 //!
-//! A file under its own name is complete. One whose checksum is wrong was damaged later; it is
-//! passed over with a message, never repaired and never half read. One of a newer format is neither: it
-//! stays, and nothing is read from the directory until the newer release is back.
+//! A file gets its final name only after it is synced, so a wrong checksum means later corruption,
+//! and such a file is skipped with a warning. A file in a newer format is left untouched, and makes
+//! loading fail until the newer release is installed again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,57 +14,58 @@ use bytes::Bytes;
 use super::record::{u32_at, u64_at};
 use super::vfs::{OpenMode, Vfs};
 
-/// Snapshots that are kept: the newest, and one to fall back on. The log is purged only as far as
-/// the older one reaches (see `keeper`), or it would be nothing to fall back on.
+/// Number of snapshots kept: the newest, and one fallback. The log is purged only up to the
+/// fallback (see `compaction`), which would otherwise be unusable.
 pub const KEPT_SNAPSHOTS: usize = 2;
 
 const MAGIC: &[u8; 8] = b"RegntSnp";
-/// The format that this version writes, and the newest that it reads. The header keeps its checksum and
-/// the place of the format in all versions.
+/// The snapshot format that this release writes, and the newest that it reads. The header checksum
+/// and the format field have the same position in all versions.
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 40;
 const TEMPORARY_NAME: &str = "snapshot-new.tmp";
 
-/// A snapshot as it was saved.
+/// The contents of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSnapshot {
-    /// Meta data as the layer above writes it.
+    /// The encoded metadata, which the store does not interpret.
     pub meta: Bytes,
-    /// The snapshot itself.
+    /// The encoded replicated state.
     pub data: Bytes,
 }
 
-/// What was found at [`SnapshotDir::load_newest`].
+/// The result of [`SnapshotDir::load_newest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadedSnapshot {
-    /// The newest intact one. It may be older than the log's purge mark if a newer one was
-    /// damaged: then entries are missing, and the node must not start.
+    /// The newest intact snapshot. If a newer one was damaged, this one may end before the log
+    /// begins, and the coordinator must then not start.
     pub newest: Option<StoredSnapshot>,
-    /// Meta data of the intact one before it, to fall back on; only [`SnapshotDir::load_kept`]
-    /// looks for it.
+    /// Metadata of the second-newest intact snapshot. Only [`SnapshotDir::load_with_fallback`] sets
+    /// it.
     pub fallback: Option<Bytes>,
-    /// One message for each file that was damaged and passed over.
+    /// One warning for each damaged file that was skipped.
     pub damage_warnings: Vec<String>,
 }
 
-/// The directory of snapshots.
+/// The directory that contains a coordinator's Raft snapshots.
 pub struct SnapshotDir {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     next_number: u64,
-    /// Files that were found damaged: they do not count as kept, and go with the next save.
+    /// Numbers of the files that were found damaged. They do not count as kept, and the next save
+    /// removes them.
     damaged: BTreeSet<u64>,
 }
 
 impl SnapshotDir {
-    /// Opens the directory, making it if need be, and clears away what a crash left half-made.
+    /// Opens or creates the directory, and removes any temporary file that a crash left.
     pub fn open(vfs: Arc<dyn Vfs>, dir: &Path) -> io::Result<Self> {
         vfs.create_dir_all(dir)?;
         match vfs.remove(&dir.join(TEMPORARY_NAME)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        // A name may be in the directory and not on the disk yet.
+        // A file that is listed in the directory may not have a durable name yet.
         vfs.sync_dir(dir)?;
         let mut snapshots =
             Self { vfs, dir: dir.to_path_buf(), next_number: 1, damaged: BTreeSet::new() };
@@ -74,22 +75,22 @@ impl SnapshotDir {
         Ok(snapshots)
     }
 
-    /// Saves a snapshot durably, then removes damaged ones, and all others but the last two. After
-    /// an error the snapshots that were there are still there; with a full disk it may simply be
-    /// tried again later.
+    /// Saves a snapshot durably, then removes all but the two newest intact snapshots. An error
+    /// leaves the existing snapshots in place, so the call can be retried after a full disk.
     pub fn save(&mut self, meta: &[u8], data: &[u8]) -> io::Result<()> {
         let temporary = self.dir.join(TEMPORARY_NAME);
         let path = self.dir.join(file_name(self.next_number));
         let written = self.write(&temporary, meta, data);
         if let Err(error) = written.and_then(|()| self.vfs.rename(&temporary, &path)) {
-            // A half-made file would only take space.
+            // Remove the incomplete file, because it would only waste space.
             let _ = self.vfs.remove(&temporary);
             return Err(error);
         }
-        // The number is used up even if the directory cannot be synced: the name is taken.
+        // Advance the number even if the directory sync fails, because the file name is now in use.
         self.next_number += 1;
         self.vfs.sync_dir(&self.dir)?;
-        // The new one is saved; an old one that stays takes space, and is tried again next time.
+        // The new snapshot is safe. An old one that cannot be removed only uses space, and the next
+        // save tries again.
         if let Err(error) = self.remove_old() {
             tracing::warn!(
                 %error,
@@ -104,15 +105,15 @@ impl SnapshotDir {
     /// Reads the newest intact snapshot.
     ///
     /// # Errors
-    /// The disk's, or a file of a newer format is there.
+    /// Fails on an I/O error, or if a file has a newer format.
     pub fn load_newest(&mut self) -> io::Result<LoadedSnapshot> {
         self.load(false)
     }
 
-    /// Reads the newest intact snapshot, and the meta data of the one to fall back on.
+    /// Reads the newest intact snapshot, and the metadata of the fallback snapshot.
     ///
     /// # Errors
-    /// As [`Self::load_newest`].
+    /// The same as for [`Self::load_newest`].
     pub fn load_with_fallback(&mut self) -> io::Result<LoadedSnapshot> {
         self.load(true)
     }
@@ -151,7 +152,7 @@ impl SnapshotDir {
         Ok(loaded)
     }
 
-    /// Damages the newest snapshot, as a person or another program could. For tests.
+    /// Corrupts the newest snapshot file, for tests.
     #[cfg(test)]
     pub(crate) fn damage_newest(&self) {
         let newest = *self.snapshot_numbers().expect("readable").last().expect("there is one");
@@ -189,7 +190,7 @@ impl SnapshotDir {
     }
 }
 
-/// Whether `dir` holds a snapshot under its own name, which is complete.
+/// True if `dir` contains at least one snapshot. Temporary files do not count.
 pub(super) fn exists_in(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
     match vfs.list(dir) {
         Ok(names) => Ok(names.iter().any(|name| parse_file_name(name).is_some())),
@@ -223,11 +224,11 @@ fn encode_header(meta: &[u8], data: &[u8]) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Why a file gives no snapshot.
+/// The reason why a snapshot file could not be decoded.
 enum SnapshotFileError {
-    /// It was changed after it was written.
+    /// The file was corrupted after it was written.
     Damaged(String),
-    /// A newer release wrote it, in this format.
+    /// A newer release wrote the file, in this format.
     Newer(u32),
 }
 

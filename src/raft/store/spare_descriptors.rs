@@ -1,8 +1,9 @@
-//! Files kept open for the moment in which the process can open no other.
+//! Reserves a few file descriptors, so that the Raft log keeps working when the process runs out of
+//! them.
 //!
-//! A directory must be synced after a rename, and an error there ends the log for good. So the log needs
-//! a file exactly when connections, or other programs, have taken all of them. A few files that are open
-//! for nothing are closed then, one for each call that finds none.
+//! A directory must be opened and synced after a rename, and a failure there stops the log
+//! permanently. When an open fails for lack of descriptors, one spare is closed and the open is
+//! retried.
 
 use std::fs::File;
 use std::io;
@@ -11,19 +12,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The log's writer, a snapshot and the identity may need one each at the same time, and a directory
-/// beside it.
+/// Number of reserved descriptors. The log writer, a snapshot and the identity file may each need
+/// one for a file and one for a directory at the same time.
 const SPARE_COUNT: usize = 8;
-/// Between two attempts: others close their files meanwhile.
+/// Delay between attempts when no spare is left, so that other code can close files.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Attempts of a call whose caller can wait and come again: two seconds.
+/// Number of attempts for a caller that can retry later. They take about two seconds.
 const MAX_OPEN_ATTEMPTS: u32 = 100;
-/// A warning comes after so many attempts.
 const ATTEMPTS_PER_WARNING: u32 = 500;
 
 static SPARE_FILES: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
-/// Opens the spare files that are missing.
+/// Opens spare descriptors until the reserve is full.
 fn refill_spares() {
     let mut kept = SPARE_FILES.lock();
     while kept.len() < SPARE_COUNT {
@@ -32,14 +32,14 @@ fn refill_spares() {
     }
 }
 
-/// Runs `open`, which opens a file and does nothing else that must not be repeated. Where the process has
-/// no file left, gives a spare one back and tries again, for two seconds at most.
+/// Runs `open`, which must be safe to repeat. If the process is out of file descriptors, releases a
+/// spare and retries for up to two seconds.
 pub(super) fn open_with_retries<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     retry_open(MAX_OPEN_ATTEMPTS, open)
 }
 
-/// As [`opening`], for as long as it takes: what was done before cannot be undone, and to give up would
-/// end the log.
+/// Like [`open_with_retries`], but retries indefinitely. Used when an earlier step cannot be
+/// undone, so that giving up would stop the log permanently.
 pub(super) fn open_retrying_forever<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     retry_open(u32::MAX, open)
 }
@@ -54,7 +54,7 @@ fn retry_open<T>(max_attempts: u32, open: impl Fn() -> io::Result<T>) -> io::Res
                         "out of file descriptors; Raft log writes wait until one is free"
                     );
                 }
-                // Another thread may be faster at taking what this one gave back.
+                // Another thread may take the released descriptor first.
                 if SPARE_FILES.lock().pop().is_none() {
                     sleep(RETRY_DELAY);
                 }

@@ -1,13 +1,13 @@
-//! What a log has done since it was opened. Its driver counts, and metrics and status read the
-//! counters.
+//! Statistics of the Raft log since it was opened, for metrics and status.
 //!
-//! Never part of any decision: the counters are relaxed, so two of them may be a group apart.
+//! The counters use relaxed atomics, so two of them may differ by one write batch. No decision may
+//! depend on them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of flush times, in microseconds: from 50 us (a flush of a good disk) doubling to
-/// 13 s (far beyond every deadline).
+/// Upper bounds of the flush time histogram's buckets, in microseconds. They double from 50 µs (a
+/// fast disk) to 13 s (far beyond every timeout).
 pub const FLUSH_BOUNDS_US: [u64; 19] = {
     let mut bounds = [0; 19];
     let mut at = 0;
@@ -18,31 +18,31 @@ pub const FLUSH_BOUNDS_US: [u64; 19] = {
     bounds
 };
 
-/// One class for each bound, and one for what took longer than all of them.
+/// Number of histogram buckets: one per bound, and one for slower flushes.
 const BUCKET_COUNT: usize = FLUSH_BOUNDS_US.len() + 1;
 
-/// Figures of a log at one moment.
+/// A point-in-time copy of the Raft log's statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Requests that were made durable.
+    /// Number of write requests that were made durable.
     pub appends: u64,
-    /// Bytes written and flushed, heads and fill included.
+    /// Bytes written and flushed, including headers and padding.
     pub bytes: u64,
-    /// Flushes by how long they took: class `n` is up to [`FLUSH_BOUNDS_US`]`[n]`, the last one is
-    /// longer than all of them.
+    /// Histogram of flush times. The bucket limits are in [`FLUSH_BOUNDS_US`], and the last bucket
+    /// counts all slower flushes.
     pub flushes: [u64; BUCKET_COUNT],
     /// Time spent in flushes, in microseconds.
     pub flush_us: u64,
 }
 
 impl LogStats {
-    /// Flushes, however long they took: one for each group.
+    /// Returns the total number of flushes, which is one per write batch.
     pub fn flush_count(&self) -> u64 {
         self.flushes.iter().sum()
     }
 }
 
-/// The counters behind [`LogFigures`].
+/// The counters behind [`LogStats`].
 #[derive(Debug, Default)]
 pub(super) struct LogCounters {
     appends: AtomicU64,
@@ -52,7 +52,7 @@ pub(super) struct LogCounters {
 }
 
 impl LogCounters {
-    /// One flush took `time`.
+    /// Records a flush that took `time`.
     pub fn record_flush(&self, time: Duration) {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let class = FLUSH_BOUNDS_US.partition_point(|bound| *bound < us);
@@ -60,13 +60,14 @@ impl LogCounters {
         self.flush_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// `count` requests more are durable; the log has `bytes` of them all.
+    /// Records that `count` more requests are durable. `bytes` is the total written since the log
+    /// was opened.
     pub fn record_durable(&self, count: usize, bytes: u64) {
         self.appends.fetch_add(count as u64, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The figures now.
+    /// Returns the current values of the counters.
     pub fn read(&self) -> LogStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         LogStats {

@@ -1,7 +1,7 @@
-//! The disk as a trait: what the store may ask of it, and what each call promises about a power cut.
+//! The file system interface of the store, with each call's guarantees in a power failure.
 //!
-//! The store must never touch `std::fs` itself: crash states are enumerated by putting a simulated
-//! disk behind this trait, and a call that goes around it would go around the proof as well.
+//! The store must not use `std::fs` directly. Tests enumerate crash states with a simulated disk
+//! behind this trait, and would miss any call that bypasses it.
 
 use std::any::Any;
 use std::io;
@@ -10,13 +10,14 @@ use std::path::Path;
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// It must exist.
+    /// The file must already exist.
     Existing,
-    /// It is made, or emptied if it exists. Its name is durable only after [`Vfs::sync_dir`].
+    /// The file is created, or truncated if it exists. Its name is durable only after
+    /// [`Vfs::sync_dir`].
     Create,
 }
 
-/// A file system.
+/// A real or simulated file system.
 pub trait Vfs: Send + Sync + 'static {
     /// Opens a file for reading and writing.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn VFile>>;
@@ -24,7 +25,7 @@ pub trait Vfs: Send + Sync + 'static {
     /// Reads a whole file; `NotFound` when it does not exist.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// The names in a directory, sorted; `NotFound` when it does not exist.
+    /// Returns the sorted file names in a directory, or `NotFound` if it does not exist.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Renames within one directory, replacing the target. Atomic; durable after
@@ -34,48 +35,48 @@ pub trait Vfs: Send + Sync + 'static {
     /// Removes a file; durable after [`Vfs::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names of a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes a directory and its parents. Durable when it returns.
+    /// Durably creates a directory and its parents.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Bytes that can still be written below `dir`.
+    /// Returns the free space of the file system that contains `dir`, in bytes.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 
-    /// Takes an exclusive lock named by a file, held until the guard is dropped. `WouldBlock` when
-    /// another process on the same data directory has it.
+    /// Locks the file `path` exclusively until the returned guard is dropped. Fails with
+    /// `WouldBlock` if another process has the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Any + Send>>;
 }
 
-/// An open file. Reads see writes at once; a power cut keeps any subset of the sectors that were
-/// written after the last [`VFile::sync_data`].
+/// An open file. Writes are visible to reads immediately, but a power failure may keep any subset
+/// of the sectors written since the last [`VFile::sync_data`].
 pub trait VFile: Send {
-    /// Fills `buf` from `offset`; less than `buf.len()` only at the end of the file.
+    /// Reads into `buf` from `offset`, and returns the number of bytes read. That number is less
+    /// than `buf.len()` only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all of `buf` at `offset`. After an error any part of it may have been written.
     fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()>;
 
-    /// The length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Grows the file to `len` bytes of zeros, with the space reserved, so that later writes below
-    /// `len` do not fail for want of it. Durable after [`VFile::sync_data`].
+    /// Extends the file with zeros to `len` bytes and reserves the space, so that later writes
+    /// within it do not run out of space. Durable after [`VFile::sync_data`].
     fn allocate(&mut self, len: u64) -> io::Result<()>;
 
-    /// `fdatasync`: what was written, and the length, survive a power cut. A failure must never be
-    /// retried: the kernel may have dropped the pages and marked them clean.
+    /// Makes the file's data and length durable, like `fdatasync`. A failure must never be retried,
+    /// because the kernel may have dropped the pages and marked them clean.
     fn sync_data(&mut self) -> io::Result<()>;
 }
 
-/// Whether an error says that something has run out that others may give back: space on the disk, a
-/// quota, open files, memory. Trying again later may help, so it must never end a node.
+/// True if the error means a shortage of disk space, quota, file descriptors or memory. A later
+/// retry may succeed, so such an error must not stop the coordinator.
 pub fn is_resource_exhausted(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))

@@ -1,13 +1,10 @@
-//! The write-ahead log: votes, entries and marks in one sequence of files, one write and one
-//! fdatasync for each group.
+//! The Raft write-ahead log. Votes, entries and other records share one ordered sequence of segment
+//! files, with one write and one fdatasync per batch (called a *group*).
 //!
-//! It must never say "durable" before the disk did, and never go on after the disk failed. After a
-//! failed fdatasync it is not known what is on the disk, and a second try may answer "fine"
-//! although the data is gone. Votes and entries share one sequence, so that their order is
-//! physical.
-//!
-//! The last bytes of each segment are kept free of entries, so that a purge mark can be written
-//! when the disk is full: purging is what makes room.
+//! Records are reported as durable only after the sync succeeds. A failed fdatasync stops the log
+//! permanently, because a retry may report success although the data is lost. The end of each
+//! segment is kept free of entries, so that a purge record, which frees space, can still be written
+//! on a full disk.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -32,19 +29,21 @@ use regent_core::mutant::{Mutant, leaves_out};
 pub use super::outcome::{RecoveredLog, WalError, WalOpenError, WalOptions};
 
 const LOCK_NAME: &str = "wal.lock";
-/// The reserve of a segment for other things than entries: enough for thousands of marks.
+/// Space at the end of a segment that is reserved for records other than entries. It is enough for
+/// thousands of them.
 const RESERVE_BYTES: u64 = 64 * 1024;
 
-/// Whether a log has to be there already.
+/// Specifies whether the Raft log must already exist when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogPresence {
-    /// An empty one is made if there is none: this directory never had a log.
+    /// Create an empty log if there is none. For a directory that has never had a log.
     Optional,
-    /// Without one nothing is made or touched: an empty log would be a node that votes again.
+    /// Fail without changing anything if there is no log, because an empty log would let the
+    /// coordinator vote twice.
     Required,
 }
 
-/// What a group changes once it is durable.
+/// The changes to the log's state that take effect once a written batch is synced.
 struct UnsyncedGroup {
     bytes: u64,
     cursor: LogCursor,
@@ -54,7 +53,8 @@ struct UnsyncedGroup {
     only_votes: bool,
 }
 
-/// What the head of each new segment repeats, so that older segments can go.
+/// The vote, commit position and purge position that each new segment repeats, so that older
+/// segments can be deleted.
 #[derive(Clone, Default)]
 struct SegmentPreamble {
     vote: Option<Bytes>,
@@ -62,7 +62,7 @@ struct SegmentPreamble {
     purged: Option<(u64, Bytes)>,
 }
 
-/// The log. One owner writes; it never blocks on anything but the disk.
+/// The Raft write-ahead log. It has a single writer, and blocks only on the disk.
 pub struct Wal {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
@@ -71,10 +71,11 @@ pub struct Wal {
     header: SegmentHeader,
     capacity: u64,
     position: u64,
-    /// Bytes of all groups synced since the log was opened.
+    /// Total size of the batches synced since the log was opened, in bytes.
     written: u64,
     next_group: u64,
-    /// A failed write may have left something up to here; it is zeroed before the next one.
+    /// File offset up to which a failed write may have left data. That range is zeroed before the
+    /// next write.
     dirty_until: u64,
     cursor: LogCursor,
     state: SegmentPreamble,
@@ -90,9 +91,9 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the log in `dir`, or makes an empty one if there is none. Everything that it returns
-    /// is durable, even if it was not before. A process that was killed may have left an unsynced
-    /// vote in the page cache. Once another node is told of that vote, it is a promise.
+    /// Opens the log in `dir`, or creates an empty one. The recovered data is synced before it is
+    /// returned, because a killed process may have left an unsynced vote in the page cache, which
+    /// must be durable before other coordinators learn of it.
     pub fn open(
         vfs: Arc<dyn Vfs>,
         dir: &Path,
@@ -101,7 +102,8 @@ impl Wal {
         Self::open_as(vfs, dir, options, LogPresence::Optional)
     }
 
-    /// [`Wal::open`], which refuses with [`OpenError::Missing`] if a log is required and not there.
+    /// Like [`Wal::open`], but fails with [`WalOpenError::Missing`] if the log is required and does
+    /// not exist.
     pub fn open_as(
         vfs: Arc<dyn Vfs>,
         dir: &Path,
@@ -167,7 +169,8 @@ impl Wal {
             _lock: lock,
         };
         if !sabotage::is(Sabotage::RecoveredNotSynced) {
-            // In this order: a mark, or a continuation, says that all before it was synced.
+            // The sync must come first, because an end marker or continuation marker states that
+            // everything before it was synced.
             if !sabotage::is(Sabotage::MarkedBeforeSynced) {
                 wal.resync(found.last_group_offset)
                     .map_err(|e| io_error("sync", &found.path, e))?;
@@ -185,9 +188,8 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    /// Writes the last group once more, as it was read, and syncs it. A process that was killed may
-    /// have left it in the page cache; one whose sync failed may have left it there marked clean,
-    /// and a sync alone would then write nothing.
+    /// Rewrites the last batch and syncs it. A sync alone is not enough, because an earlier failed
+    /// sync may have left the batch in the page cache marked as clean.
     fn resync(&mut self, from: u64) -> io::Result<()> {
         const STEP: u64 = 1024 * 1024;
         let mut at = from;
@@ -202,13 +204,13 @@ impl Wal {
         self.file.sync_data()
     }
 
-    /// Makes all records durable: one write, one fdatasync. All or nothing, in one group.
+    /// Appends the records atomically and durably, as one batch with one write and one fdatasync.
     pub fn append(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
         self.write_group(records)?;
         self.sync_group()
     }
 
-    /// The first half of [`Wal::append`]: writes, and promises nothing yet.
+    /// Writes a batch without syncing it. This is the first half of [`Wal::append`].
     pub fn write_group(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
         if let Some(failed) = &self.fatal_error {
             return Err(WalError::Fatal(failed.clone()));
@@ -235,8 +237,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The second half of [`Wal::append`]: waits for the disk. Without a written group it does
-    /// nothing.
+    /// Syncs the batch that was written last, if there is one. This is the second half of
+    /// [`Wal::append`].
     pub fn sync_group(&mut self) -> Result<(), WalError> {
         if let Some(failed) = &self.fatal_error {
             return Err(WalError::Fatal(failed.clone()));
@@ -262,23 +264,24 @@ impl Wal {
         Ok(())
     }
 
-    /// The last durable entry, or the purge mark if that is higher.
+    /// Returns the index of the last durable entry, or the purged index if that is higher.
     pub fn last_index(&self) -> Option<u64> {
         self.cursor.last
     }
 
-    /// Bytes of all groups made durable since the log was opened.
+    /// Returns the number of bytes made durable since the log was opened.
     pub fn written_bytes(&self) -> u64 {
         self.written
     }
 
-    /// What is wrong but does not stop the log, such as an old file that cannot be removed.
+    /// Describes a problem that does not block writes, such as an old segment that cannot be
+    /// removed.
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }
 
-    /// The next segment, to be zeroed ahead of need; `None` while it is too early or under way.
-    /// Give the outcome to [`Wal::prepared`].
+    /// Returns a job that zeroes the next segment in advance, or `None` if none is needed yet or
+    /// one is already running. Pass its result to [`Wal::finish_preallocation`].
     pub fn start_preallocation(&mut self) -> Option<SegmentPreallocation> {
         let early = self.position < self.capacity / 2;
         if early
@@ -292,14 +295,15 @@ impl Wal {
         Some(SegmentPreallocation::new(self.vfs.clone(), &self.dir, self.options.segment_bytes))
     }
 
-    /// Takes what became of a preparation. A failure costs nothing but speed.
+    /// Stores the result of preallocating the next segment. A failure only makes later writes
+    /// slower.
     pub fn finish_preallocation(&mut self, outcome: io::Result<ZeroedFile>) {
         self.is_preallocating = false;
         self.preallocated = outcome.ok();
     }
 
-    /// Leaves a durable mark that all groups before it were synced, so that damage to the very last
-    /// one is told from a torn write. For an orderly end; nothing depends on it.
+    /// Closes the log with a durable end marker, so that later corruption of the last batch can be
+    /// told from a torn write. The log also recovers without this call.
     pub fn close(mut self) -> io::Result<()> {
         if self.fatal_error.is_some() || self.pending.is_some() {
             return Ok(());
@@ -307,7 +311,7 @@ impl Wal {
         self.wipe_tail()
     }
 
-    /// Checks the records against the order of entries and works out what they change.
+    /// Validates the size and order of the records, and computes the log's state after them.
     fn plan_group(&self, records: &[RaftLogRecord]) -> Result<UnsyncedGroup, WalError> {
         let mut cursor = self.cursor;
         let mut state = self.state.clone();
@@ -338,7 +342,7 @@ impl Wal {
                 frame::MAX_BODY_BYTES
             )));
         }
-        // The fill is 1 to 32 bytes and ends at a multiple of 32.
+        // Add 1 to 32 bytes of padding, to end at a multiple of 32.
         let bytes = ((GROUP_HEADER_BYTES + body) / GROUP_HEADER_BYTES + 1) * GROUP_HEADER_BYTES;
         Ok(UnsyncedGroup {
             bytes: bytes as u64,
@@ -366,21 +370,21 @@ impl Wal {
         );
     }
 
-    /// Makes sure that a group of `bytes` fits, in a new segment if need be.
+    /// Ensures that a batch of `bytes` fits, by starting a new segment if necessary.
     fn ensure_space(
         &mut self,
         bytes: u64,
         has_entries: bool,
         purges: bool,
     ) -> Result<(), WalError> {
-        // 64 bytes stay free for the mark behind the last group.
+        // Keep 64 bytes free for the marker after the last batch.
         let end = self.position + bytes + 2 * GROUP_HEADER_BYTES as u64;
         let reserve = RESERVE_BYTES.min(self.capacity / 16);
         if end + reserve <= self.capacity {
             return Ok(());
         }
-        // Marks may use the reserve when there is no space for a segment; the second half of it
-        // is for purge marks alone, because they make space.
+        // If there is no space for a new segment, records other than entries may use the reserve.
+        // Its second half is only for purge records, because they free space.
         let own_reserve = match (has_entries, purges) {
             (true, _) => reserve,
             (false, false) => reserve / 2,
@@ -392,7 +396,7 @@ impl Wal {
         }
     }
 
-    /// Goes on in a new segment that has room for a group of `bytes`.
+    /// Switches to a new segment that is large enough for a batch of `bytes`.
     fn roll_segment(&mut self, bytes: u64) -> Result<(), WalError> {
         let number = self.header.number + 1;
         let header = SegmentHeader {
@@ -427,7 +431,8 @@ impl Wal {
         if let Err(error) = sync_dir(&*self.vfs, &self.dir) {
             return Err(self.mark_failed(&format!("cannot sync {}: {error}", self.dir.display())));
         }
-        // Only now, with the next file durable: otherwise a crash would look like its loss.
+        // Write the continuation marker only now that the next file is durable. Otherwise a crash
+        // would look like the loss of that file.
         let sealed = seal_segment(
             &mut *self.file,
             self.header.salt,
@@ -445,21 +450,22 @@ impl Wal {
         self.position = head.len() as u64;
         self.dirty_until = self.position;
         self.next_group += 1;
-        // The log goes on in the new file in any case: the old one must not get another group.
+        // The log has switched to the new file even if this failed, because the old file must not
+        // get another batch.
         match sealed {
             Err(error) if !is_resource_exhausted(&error) => {
                 return Err(
                     self.mark_failed(&format!("cannot close the previous segment: {error}"))
                 );
             }
-            // Full, although it was allocated: the next start closes it.
+            // The disk is full although the space was allocated. The next start writes the marker.
             _ => {}
         }
         self.drop_purged_segments();
         Ok(())
     }
 
-    /// Zeroes what lies behind the end, leaves a mark there, and syncs.
+    /// Zeroes any leftover data after the log's end, writes an end marker, and syncs.
     fn wipe_tail(&mut self) -> io::Result<()> {
         let mark_end = self.position + GROUP_HEADER_BYTES as u64;
         if mark_end <= self.capacity {
@@ -482,8 +488,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Removes the segments whose entries are all purged, oldest first, each durably before the
-    /// next: a gap would look like a lost file.
+    /// Removes the segments whose entries are all purged, oldest first. Each removal is synced
+    /// before the next, because a gap would look like a lost file.
     fn drop_purged_segments(&mut self) {
         let Some(purged) = self.cursor.purged else {
             return;
@@ -520,7 +526,7 @@ impl Wal {
     }
 }
 
-/// Writes the continuation of a segment whose successor is durable, where its groups end.
+/// Writes the continuation marker at the end of a segment whose successor is already durable.
 fn seal_segment(
     file: &mut dyn VFile,
     salt: u64,
@@ -528,7 +534,8 @@ fn seal_segment(
     position: u64,
     next_group: u64,
 ) -> io::Result<()> {
-    // `make_room` leaves room for it. A file that this log did not write may have none.
+    // `ensure_space` leaves space for the marker, but a file written by something else may have
+    // none.
     if position + GROUP_HEADER_BYTES as u64 > capacity {
         return Ok(());
     }
@@ -536,7 +543,8 @@ fn seal_segment(
     file.sync_data()
 }
 
-/// The first bytes of a segment: header, and a group with the state so far.
+/// Encodes the start of a segment: its header, and a first batch that repeats the log's current
+/// state.
 fn encode_segment_start(
     header: &SegmentHeader,
     last: Option<u64>,
@@ -560,7 +568,7 @@ fn encode_segment_start(
     out
 }
 
-/// Makes the first segment of a new log.
+/// Creates the first segment of a new log.
 fn create_first_segment(
     vfs: &dyn Vfs,
     dir: &Path,

@@ -1,12 +1,11 @@
-//! Group commit: drains a queue, appends once per batch, completes callbacks in order.
+//! Group commit for the Raft log: drains a queue of write requests, appends them as one batch, and
+//! runs their callbacks. It runs on a dedicated thread in production, and as an async task in
+//! simulations.
 //!
-//! The same driver runs on a thread of its own over a real disk, and inline, without a thread,
-//! in a simulation. It must never complete a request before its group is synced, nor two requests
-//! out of order: the layer above takes a completion as a promise about everything before it.
-//!
-//! A full disk is waited out: the batch is held and tried again, and nothing behind it is
-//! acknowledged meanwhile, except purge marks of entries that are durable already, because purging
-//! is what makes room. A failed disk ends everything.
+//! Requests complete in order and only after their batch is synced, because Raft treats a
+//! completion as covering all earlier requests. On a full disk the batch is retried until space is
+//! available, and only purges of already durable entries may overtake it, because they free space.
+//! Any other disk error fails all current and future requests.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -26,29 +25,29 @@ use super::segment::{SegmentPreallocation, ZeroedFile};
 use super::stats::{LogCounters, LogStats};
 use super::wal::{Wal, WalError};
 
-/// Called once, when the records are durable, or never will be.
+/// A callback that runs once, when the records are durable or have failed permanently.
 pub type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Why the driver waits.
+/// The points at which the log writer waits, so that a simulator can control the delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriterPause {
-    /// A group is written and not yet synced: the time that an fdatasync takes. A simulator that
-    /// crashes here meets unsynced writes.
+    /// A batch is written but not yet synced. A simulated crash at this point has unsynced writes.
     Sync,
-    /// The disk is full; the same batch is tried again after this pause.
+    /// The disk is full, and the same batch is retried after this pause.
     Retry,
 }
 
-/// How long a full disk is left alone before the held batch is tried again.
+/// Delay before retrying a batch on a full disk.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Requests in one group at most; keeps the wait of the first one short.
+/// Maximum number of requests in one batch, which limits the latency of the first request.
 const MAX_BATCH_REQUESTS: usize = 1024;
-/// Bytes in one group at most, unless a single request is larger: a few milliseconds of writing.
+/// Maximum size of one batch, unless a single request is larger. It takes a few milliseconds to
+/// write.
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// A handle to the driver of a log; clones share it. The queue has no limit of its own: the layer
-/// above bounds what is under way and looks at [`Writer::queued`].
+/// A cloneable handle for submitting writes to the Raft log. The queue is unbounded, so the caller
+/// must limit its outstanding requests (see [`WalWriter::queued`]).
 #[derive(Clone)]
 pub struct WalWriter(Arc<WalWriterHandle>);
 
@@ -60,7 +59,8 @@ struct WalWriterHandle {
 
 impl Drop for WalWriterHandle {
     fn drop(&mut self) {
-        // Not joined here: the last clone may be dropped by a callback, on the driver itself.
+        // Do not join the threads here, because a callback on the writer thread itself may drop the
+        // last clone.
         let _ = self.queue.unbounded_send(WriterMessage::Close);
     }
 }
@@ -69,9 +69,9 @@ impl Drop for WalWriterHandle {
 struct WalWriterStatus {
     queued: AtomicUsize,
     counters: LogCounters,
-    /// Why nothing is acknowledged; empty while the log can be written.
+    /// Describes why writes are blocked. Empty while the log is writable.
     problem: Mutex<String>,
-    /// What is wrong and stops nothing.
+    /// Describes a problem that does not block writes. Empty if there is none.
     warning: Mutex<String>,
 }
 
@@ -86,23 +86,23 @@ enum WriterMessage {
     Close,
 }
 
-/// Where segments are zeroed ahead of need.
+/// Selects where the next segment is zeroed in advance.
 enum Preallocator {
-    /// On another thread, which answers through the queue.
+    /// On a separate thread, which returns the result through the writer's queue.
     Thread(mpsc::Sender<SegmentPreallocation>),
-    /// At once, because simulated zeros cost nothing.
+    /// Immediately in the writer task, because zeroing a simulated disk takes no time.
     Inline,
 }
 
 impl WalWriter {
-    /// Drives the log on a thread of its own; a second one zeroes segments ahead.
+    /// Starts the writer on its own thread, with a second thread that preallocates segments.
     pub fn spawn_thread(wal: Wal) -> io::Result<Self> {
         let (queue, messages) = unbounded();
         let (prepare, preparations) = mpsc::channel::<SegmentPreallocation>();
         let answers = queue.clone();
         let ahead = std::thread::Builder::new().name("wal-ahead".into()).spawn(move || {
             while let Ok(mut preparation) = preparations.recv() {
-                // If the writer is gone, the file is not needed any more.
+                // If the writer has stopped, the file is no longer needed.
                 let _ = answers.unbounded_send(WriterMessage::Prepared(preparation.run()));
             }
         })?;
@@ -125,8 +125,8 @@ impl WalWriter {
         })))
     }
 
-    /// Drives the log by the returned future, without a thread; `pause` says how long to wait.
-    /// Dropping the future is a crash: callbacks that have not run never will.
+    /// Creates a writer that runs in the returned future instead of a thread. `pause` supplies the
+    /// delays. Dropping the future simulates a crash, so outstanding callbacks never run.
     pub fn task<P, F>(wal: Wal, pause: P) -> (Self, impl Future<Output = ()> + Send + 'static)
     where
         P: FnMut(WriterPause) -> F + Send + 'static,
@@ -139,8 +139,8 @@ impl WalWriter {
         (writer, driver.run(pause))
     }
 
-    /// Queues records; `done` runs on the driver, in the order of the calls. After
-    /// [`Writer::close`] it runs here, with an error.
+    /// Queues records for writing. The `done` callbacks run on the writer, in submission order.
+    /// After [`WalWriter::close`], `done` is called immediately with an error.
     pub fn submit(&self, records: Vec<RaftLogRecord>, done: WriteCallback) {
         self.0.shared.queued.fetch_add(1, Ordering::Relaxed);
         let message = WriterMessage::Request(WriteRequest { records, done });
@@ -152,32 +152,34 @@ impl WalWriter {
         }
     }
 
-    /// Requests that wait or are under way.
+    /// Returns the number of requests that are queued or being written.
     pub fn queued(&self) -> usize {
         self.0.shared.queued.load(Ordering::Relaxed)
     }
 
-    /// What was done so far: requests against flushes says how well they share them.
+    /// Returns the log's statistics. The ratio of requests to flushes shows how well writes are
+    /// batched.
     pub fn stats(&self) -> LogStats {
         self.0.shared.counters.read()
     }
 
-    /// Why nothing is acknowledged, for people; empty while the log can be written.
+    /// Returns a message that explains why writes are blocked. Empty while the log is writable.
     pub fn storage_problem(&self) -> String {
         self.0.shared.problem.lock().clone()
     }
 
-    /// What is wrong and stops nothing, for people: no reason to refuse anything or to step aside.
+    /// Returns a message about a problem that blocks nothing, and is no reason to give up
+    /// leadership. Empty if there is none.
     pub fn warning(&self) -> String {
         self.0.shared.warning.lock().clone()
     }
 
-    /// Finishes what is queued, then ends the driver and joins its threads. Afterwards every
-    /// submit fails. What a full disk holds back fails too. Must not be called by a callback.
+    /// Finishes the queued writes, then stops the writer and joins its threads. Later writes fail,
+    /// as do writes that a full disk is blocking. Must not be called from a callback.
     pub fn close(&self) {
         let _ = self.0.queue.unbounded_send(WriterMessage::Close);
         for thread in self.0.threads.lock().drain(..) {
-            // A panic of the driver has been reported by the thread itself.
+            // If the thread panicked, it has already reported the panic.
             let _ = thread.join();
         }
     }
@@ -232,11 +234,12 @@ impl GroupCommitLoop {
         if let Err(error) = wal.close() {
             tracing::warn!(%error, "cannot mark the Raft log as cleanly closed; no entry is lost");
         }
-        // Ends the other thread, before the lock of the directory could be taken again.
+        // Stop the preallocation thread before the directory can be locked again.
         self.messages.close();
     }
 
-    /// Waits for something to do and takes all there is; `false` at the end.
+    /// Waits for requests, and receives all that are queued. Returns false when the writer must
+    /// stop.
     async fn receive_requests(&mut self, wal: &mut Wal) -> bool {
         loop {
             while let Some(Some(message)) = self.messages.next().now_or_never() {
@@ -281,7 +284,7 @@ impl GroupCommitLoop {
         batch
     }
 
-    /// Makes one batch durable, however long the disk is full; the error is final.
+    /// Makes one batch durable, and retries for as long as the disk is full. An error is permanent.
     async fn commit<P, F>(
         &mut self,
         wal: &mut Wal,
@@ -324,7 +327,8 @@ impl GroupCommitLoop {
                     self.write_purges_first(wal, &mut batch);
                     self.set_warning(wal.warning().unwrap_or_default());
                     if batch.is_empty() {
-                        // All of it was written after all: nothing is held any more.
+                        // The batch contained only purges, and all were written, so nothing is
+                        // blocked any more.
                         self.set_problem("");
                         return Ok(());
                     }
@@ -340,7 +344,7 @@ impl GroupCommitLoop {
                     }
                 }
                 Err(error) => {
-                    // Kept, so that they fail in order, ahead of what waits.
+                    // Requeue the batch at the front, so that all requests fail in order.
                     for request in batch.into_iter().rev() {
                         self.waiting.push_front(request);
                     }
@@ -350,8 +354,8 @@ impl GroupCommitLoop {
         }
     }
 
-    /// Writes the purge marks among what is held: they make room. Only marks of entries that are
-    /// durable already may pass the entries before them.
+    /// Writes blocked purge requests out of order, because they free disk space. Only a purge of
+    /// entries that are already durable may overtake earlier requests.
     fn write_purges_first(&mut self, wal: &mut Wal, batch: &mut VecDeque<WriteRequest>) {
         let durable = wal.last_index();
         let frees = |request: &WriteRequest| {
@@ -391,7 +395,7 @@ impl GroupCommitLoop {
         }
     }
 
-    /// The disk has failed: nothing that waits or comes later is ever acknowledged.
+    /// Fails all queued and future requests after a permanent disk error.
     async fn fail_all(mut self, what: &str) {
         self.set_problem(what);
         tracing::error!(

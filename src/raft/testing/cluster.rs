@@ -1,4 +1,4 @@
-//! Election, replication, reads, restarts and snapshots of whole nodes.
+//! Tests leader election, replication, reads, restarts and snapshots in a simulated Raft cluster.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;

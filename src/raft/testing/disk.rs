@@ -1,4 +1,4 @@
-//! Full and failing disks under whole nodes.
+//! Tests a simulated Raft cluster whose members have full or failing disks.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

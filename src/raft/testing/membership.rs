@@ -1,4 +1,4 @@
-//! Changes of the membership, transfers, and nodes that may not vote.
+//! Tests Raft membership changes, leadership transfers, and members that may not vote.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

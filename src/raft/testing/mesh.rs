@@ -1,4 +1,4 @@
-//! A network in memory and a cluster of nodes on it, for this crate's tests.
+//! An in-memory network and a Raft cluster that runs on it, for this crate's tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

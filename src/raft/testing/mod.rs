@@ -1,4 +1,5 @@
-//! Whole nodes in one process: virtual time, simulated disks, a network that can be cut.
+//! Tests that run complete Raft members in one process, with virtual time, simulated disks and a
+//! network that can be partitioned.
 
 mod cluster;
 mod disk;

@@ -1,4 +1,5 @@
-//! Directories without a running node: a log that is lost, a new life that is written half-way.
+//! Tests the data directory of a stopped coordinator when its Raft log is lost, or when a restore
+//! was interrupted partway.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! A follower whose disk goes back in time under the leader that counted on it.
+//! Tests a follower whose disk is rolled back, so that it loses entries that it had acknowledged to
+//! the leader.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! openraft's own tests of a log store, on ours.
+//! Runs openraft's own test suite for log stores against Regent's store.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Power cuts under the real writer: its thread, its files, the kernel, and below them a file
-//! system that forgets what was not synced.
+//! Tests power failures with the real log writer, including its thread, its files and the kernel.
+//! The underlying file system discards all data that was not synced.
 #![allow(clippy::unwrap_used)]
 
 use std::io;

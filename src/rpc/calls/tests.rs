@@ -1,4 +1,5 @@
-//! Calls over a stream against a node that is told how to misbehave.
+//! Tests calls that are multiplexed over one stream, against a fake coordinator that can be
+//! configured to misbehave.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,7 +1,7 @@
-//! The stream of an instance's agent: to one node at a time, until it breaks.
+//! The bidirectional stream between an instance's agent and one coordinator.
 //!
-//! It must never decide what an agent does: it carries the core's types both ways. Coming back
-//! after a break is the caller's business, because only the caller knows what to say first.
+//! This module only transports messages, and makes no decisions for the agent. The caller
+//! reconnects after a failure, because only the caller can build the hello message.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -26,12 +26,12 @@ use crate::limits::{MAX_AGENT_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::pb::v1;
 use crate::pb::v1::agent_service_client::AgentServiceClient;
 
-/// Messages waiting for the connection: an agent has a few asks under way and five observations a
-/// second. A full queue is a dead stream.
+/// Capacity of the send queue. An agent has a few requests outstanding and sends five observations
+/// per second, so a full queue means that the stream is dead.
 const SEND_QUEUE_CAPACITY: usize = 64;
 
-/// The lane of an agent's asks: one stream after the other uses it, and a stream does its asks one
-/// after the other.
+/// The idempotency slot that generates an agent's request ids. One slot is enough, because the
+/// agent uses one stream at a time and a stream handles its requests in order.
 #[derive(Debug, Default)]
 pub(super) struct AgentRequestIds(Mutex<Option<ClientIdempotencySlot>>);
 
@@ -48,52 +48,53 @@ impl Client {
     }
 }
 
-/// The stream cannot be written to: it broke, or the node does not read. Connect again.
+/// A message could not be sent, because the stream broke or the coordinator is not reading. The
+/// caller must reconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the stream to the coordinator is closed, or its send queue is full")]
 pub struct StreamBroken;
 
-/// The agent's end of a stream.
+/// The agent's end of its stream to a coordinator.
 #[derive(Debug)]
 pub struct AgentStream {
-    /// To the node.
     pub sender: AgentSender,
-    /// From the node.
     pub receiver: AgentReceiver,
 }
 
-/// Speaks to the node. Clones speak on the same stream, which ends when all are gone.
+/// Sends messages to the coordinator. Clones share the stream, which ends when all of them are
+/// dropped.
 #[derive(Clone, Debug)]
 pub struct AgentSender {
     client: Client,
     tx: mpsc::Sender<v1::AgentMessage>,
 }
 
-/// Hears the node.
+/// Receives messages from the coordinator.
 #[derive(Debug)]
 pub struct AgentReceiver {
     client: Client,
-    /// The place of the node among those known, to leave it when the stream breaks.
+    /// The coordinator's index in the list of known coordinators, used to switch away from it when
+    /// the stream breaks.
     endpoint_index: usize,
     endpoint: String,
     answers: Streaming<v1::CoordinatorMessage>,
-    /// Ends with the reason for leaving the node.
+    /// A task that finishes, with the reason, when the agent should switch to another coordinator.
     switch_monitor: JoinHandle<&'static str>,
 }
 
 impl AgentSender {
-    /// Answers a question about settings.
+    /// Sends the result of validating PostgreSQL settings.
     ///
     /// # Errors
-    /// [`StreamBroken`].
+    /// [`StreamBroken`] if the caller must reconnect.
     pub fn send_settings_check(&self, checked: SettingsCheckResult) -> Result<(), StreamBroken> {
         self.send(FromAgent::Checked(checked))
     }
 
-    /// Answers the question for the keys of a verification.
+    /// Sends the keys that the coordinator requested for the verification `id`.
     ///
     /// # Errors
-    /// [`StreamBroken`].
+    /// [`StreamBroken`] if the caller must reconnect.
     pub fn send_verification_keys(
         &self,
         id: regent_core::id::Revision,
@@ -104,12 +105,13 @@ impl AgentSender {
 }
 
 impl AgentStream {
-    /// Attaches to the node in use and says `hello`, whose answer comes as the answer to
-    /// [`HELLO`](crate::convert::agent::HELLO). One attempt; after a failure the next one goes to
-    /// another node.
+    /// Opens a stream to the current coordinator and sends `hello`, whose reply has the request
+    /// number [`HELLO_REQUEST_NUMBER`](crate::convert::agent::HELLO_REQUEST_NUMBER). Makes one
+    /// attempt; after a failure, the next call uses another coordinator.
     ///
     /// # Errors
-    /// [`CallError`]: the node could not be reached in `within`, or refused the certificate.
+    /// [`CallError`] if the coordinator did not respond before `within` elapsed, or rejected the
+    /// TLS certificate.
     pub async fn connect(
         client: &Client,
         hello: AgentHello,
@@ -119,7 +121,7 @@ impl AgentStream {
         let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let sender = AgentSender { client: client.clone(), tx };
         let service = hello.service.clone();
-        // The queue is empty: it has room.
+        // This cannot fail, because the queue is still empty.
         let _ =
             sender.send(FromAgent::Hello(Box::new(hello), Some(client.next_agent_request_id())));
         let mut api = agent_service_client(node.calls.channel());
@@ -166,10 +168,11 @@ impl Drop for AgentReceiver {
 }
 
 impl AgentSender {
-    /// Asks under `number` (above 0, the caller's choice; the answer names it).
+    /// Sends a request. The caller chooses `number`, which must be above 0 and is repeated in the
+    /// reply.
     ///
     /// # Errors
-    /// [`StreamBroken`].
+    /// [`StreamBroken`] if the caller must reconnect.
     pub fn ask(&self, number: u64, ask: AgentLogRequest) -> Result<(), StreamBroken> {
         debug_assert!(
             number != HELLO_REQUEST_NUMBER,
@@ -178,38 +181,39 @@ impl AgentSender {
         self.send(FromAgent::Ask(number, ask, Some(self.client.next_agent_request_id())))
     }
 
-    /// Says what the agent sees. The whole of it each time.
+    /// Sends the agent's observation of its instance, which is always complete and never a delta.
     ///
     /// # Errors
-    /// [`StreamBroken`].
+    /// [`StreamBroken`] if the caller must reconnect.
     pub fn observe(&self, seen: Observation) -> Result<(), StreamBroken> {
         self.send(FromAgent::Observation(Box::new(seen)))
     }
 
     fn send(&self, message: FromAgent) -> Result<(), StreamBroken> {
         let place = self.tx.clone().try_reserve_owned().map_err(|_| StreamBroken)?;
-        // All messages take the same way, so that none overtakes another.
+        // All messages go through the renewer task, so that they stay in order.
         self.client.renewer().send_agent_message(place, agent_message_to_proto(&message));
         Ok(())
     }
 
-    /// Whether the stream is gone.
+    /// True if the stream has closed.
     pub fn is_broken(&self) -> bool {
         self.tx.is_closed()
     }
 }
 
 impl AgentReceiver {
-    /// The node it is attached to.
+    /// Returns the address of the connected coordinator.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// The next message. After an error, or when the node ended the stream (`None`), connect anew:
-    /// that goes to another node. May be dropped and called again.
+    /// Receives the next message, or `None` if the coordinator ended the stream. After `None` or an
+    /// error, the caller must reconnect, which selects another coordinator. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// [`CallError`]: the stream broke, or the node said what this version does not understand.
+    /// [`CallError`] if the stream broke, or this release does not understand the message.
     pub async fn next(&mut self) -> Result<Option<FromCoordinator>, CallError> {
         let message = tokio::select! {
             message = self.answers.message() => message,

@@ -1,4 +1,4 @@
-//! The audit chain.
+//! Client methods that read the hash-chained audit log.
 
 use tonic::Streaming;
 
@@ -7,10 +7,10 @@ use crate::method;
 use crate::pb::v1;
 
 impl Client {
-    /// Records in order. The deadline is the caller's.
+    /// Streams audit records in order. The caller must apply its own timeout to the stream.
     ///
     /// # Errors
-    /// [`CallError`] when no node begins; later the stream's own status.
+    /// [`CallError`] if no coordinator opens the stream. Later errors arrive through the stream.
     pub async fn list_audit(
         &self,
         request: v1::ListAuditRequest,
@@ -19,10 +19,10 @@ impl Client {
             .await
     }
 
-    /// Number and hash of the newest record.
+    /// Returns the sequence number and hash of the newest audit record.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn audit_head(&self) -> Result<v1::AuditHeadResponse, CallError> {
         self.read(method::AUDIT_HEAD, &v1::AuditHeadRequest {}).await
     }

@@ -1,7 +1,7 @@
-//! The retry loop behind every call of the library and of the CLI: attempts, pauses, deadline.
+//! The retry loop behind every call of the client library and the CLI.
 //!
-//! The loop is not generic. An attempt is boxed and its answer is erased, so a program has one copy
-//! of the loop, and the compiler proves `Send` for it once.
+//! Attempts are boxed and their response types are erased, so that the loop is compiled, and
+//! checked for `Send`, only once.
 
 use std::any::Any;
 use std::future::Future;
@@ -26,23 +26,24 @@ use crate::convert::status::{Refused, rule};
 use crate::method::{Method, decode, encode, send};
 use crate::pb::v1;
 
-/// Pauses between attempts. A new leader is there within a second, and a call should notice.
+/// Delays between attempts. They stay short, because a new Raft leader is elected within a second.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-/// An attempt with less time than this is not begun. It would only turn "no leader, nothing was done"
-/// into "the outcome is unknown".
+/// No retry starts with less time left than this, because it would only turn a definite "no leader"
+/// error into an unknown outcome.
 const SHORTEST_ATTEMPT: Duration = Duration::from_millis(20);
-/// Leader hints followed without a pause. Two nodes that point at each other during an election
-/// must not make a client spin.
+/// Number of leader hints that are followed without a delay. The limit prevents a busy loop when
+/// two coordinators point at each other during an election.
 const MAX_HINTS_AT_ONCE: u32 = 2;
 
-/// What an attempt without an answer allows.
+/// Specifies whether a call may be retried after an attempt with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safety {
-    /// It changes nothing: repeating it does no harm.
+    /// The call changes nothing, so it is always safe to retry.
     Read,
-    /// It carries a request id: repeating it does no harm, but an attempt may have taken effect.
+    /// The call has a request id, so it is safe to retry, but an unanswered attempt may have taken
+    /// effect.
     Write,
-    /// Repeat it only after an answer that says it was not done.
+    /// The call may be retried only if the previous attempt certainly had no effect.
     Once,
 }
 
@@ -51,26 +52,27 @@ pub enum Safety {
 enum RetryDecision {
     GiveUp,
     Follow(String),
-    /// Here or at the next node, after a pause of at least this.
+    /// Retry after a delay of `at_least` or more, on the next coordinator if `elsewhere` is set.
     Again {
         elsewhere: bool,
         at_least: Duration,
     },
 }
 
-/// How a call spends its time.
+/// Selects how a call divides its time among attempts and coordinators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RetryMode {
-    /// For programs that hold leases. Each attempt is limited, so that a frozen node costs little.
+    /// For programs that hold leases. Each attempt has a short timeout, so that a hung coordinator
+    /// is abandoned quickly.
     Brisk,
-    /// For commands. See [`Client::in_turn`].
+    /// For CLI commands. See [`Client::in_turn`].
     InTurn,
 }
 
-/// A call that is under way.
+/// The future of a call, including its retries.
 pub type Pending<'a, T> = BoxFuture<'a, Result<T, CallError>>;
 
-/// An answer whose type only the caller of the loop knows.
+/// A type-erased response, which the caller of the retry loop downcasts.
 type ErasedResponse = Box<dyn Any + Send>;
 type AttemptFn<'a> =
     dyn Fn(CoordinatorCalls, Duration) -> BoxFuture<'a, Result<ErasedResponse, Status>> + Send + 'a;
@@ -80,7 +82,7 @@ fn downcast_response<T: 'static>(answer: Pending<'_, ErasedResponse>) -> Pending
 }
 
 impl Client {
-    /// Sends a unary RPC until a node answers, as often as `safety` allows.
+    /// Calls a unary RPC, and retries as far as `safety` allows until a coordinator answers.
     pub fn call<Q: Message, A: Message + Default + 'static>(
         &self,
         safety: Safety,
@@ -91,8 +93,8 @@ impl Client {
         downcast_response(self.unary(safety, method.path, encode(request), read))
     }
 
-    /// The same for a stream, or for an answer that each attempt must check. `attempt` gets the node
-    /// and the time that it has.
+    /// Runs `attempt` in the retry loop, for streams and for responses that each attempt must
+    /// validate. `attempt` receives the coordinator's connection and its time limit.
     pub fn retry<'a, T, F>(
         &'a self,
         safety: Safety,
@@ -111,8 +113,8 @@ impl Client {
         )
     }
 
-    /// Reads a list to its end. Each page is a call with its own deadline. All fields but the rows
-    /// are those of the first page, so nothing in the answer is older than its stamp.
+    /// Fetches all pages of a list, each with its own deadline. All fields except the rows come
+    /// from the first page, so that no data in the result is older than its `Stamp`.
     pub fn list<A: PaginatedResponse>(
         &self,
         method: Method<A::Request, A>,
@@ -139,7 +141,7 @@ impl Client {
         })
     }
 
-    /// A read: any node, repeated at will.
+    /// Calls a read-only RPC, which may be retried on any coordinator.
     pub(super) fn read<Q: Message, A: Message + Default + 'static>(
         &self,
         method: Method<Q, A>,
@@ -148,7 +150,8 @@ impl Client {
         self.call(Safety::Read, method, request)
     }
 
-    /// A write: `request` gets the request id that every attempt carries.
+    /// Calls an RPC that changes state. `request` builds the message from the request id that all
+    /// attempts share.
     pub(super) fn write<Q: Message, A: Message + Default + 'static>(
         &self,
         method: Method<Q, A>,
@@ -158,7 +161,8 @@ impl Client {
         Box::pin(self.call(Safety::Write, method, &request(id)).inspect(move |_| drop(slot)))
     }
 
-    /// A free lane and the id of its next write. The caller keeps the lane until the write has ended.
+    /// Reserves an idempotency slot, and returns it with its next request id. The caller must keep
+    /// the slot until the write has finished.
     pub(super) fn reserve_request_id(&self) -> (IdempotencyGuard<'_>, Option<v1::RequestId>) {
         let slot = self.inner.idempotency_slots.take();
         let id = request_id_to_proto(self.inner.nodes.scope_to_principal(slot.request()));
@@ -204,7 +208,7 @@ impl Client {
         let mut course =
             RetryState { nodes, backoff: RETRY_BACKOFF, hints: 0, turns: 0, hinted_leader: None };
         let (mut attempt_timeout, mut attempts) = (self.options.attempt, 0);
-        // The first attempt of a write that may have taken effect.
+        // The error of the first attempt of a write that may have taken effect.
         let mut lost: Option<CallError> = None;
         loop {
             let (at, node) = nodes.current();
@@ -228,7 +232,8 @@ impl Client {
             }
             let next = decide_retry(&status, refused.as_ref(), safety, retry_mode);
             if next == RetryDecision::GiveUp && refused.is_none() && safety == Safety::Once {
-                // The call is not repeated, and the next one must not wait for the same node.
+                // This call is not retried, but the next call should not wait for the same
+                // coordinator.
                 nodes.advance_past(at);
             }
             let pause = match retry_mode {
@@ -239,12 +244,14 @@ impl Client {
             let last = CallError { status, refused, endpoint: node.address.clone(), attempts };
             match pause.map(|pause| Instant::now() + pause) {
                 Some(again) if again + SHORTEST_ATTEMPT <= deadline => sleep_until(again).await,
-                // Commands call again at once when no node answers, and must not spin.
+                // Wait out the deadline, because CLI commands call again immediately when no
+                // coordinator answers, and would otherwise spin.
                 Some(_) if retry_mode == RetryMode::InTurn => {
                     sleep_until(deadline).await;
                     return Err(last);
                 }
-                // The last attempt reached no node. An earlier attempt may still have taken effect.
+                // The last attempt reached no coordinator, but an earlier attempt may have taken
+                // effect.
                 _ if last.kind() == CallErrorKind::Unreachable => {
                     return Err(CallError { attempts, ..lost.unwrap_or(last) });
                 }
@@ -255,16 +262,16 @@ impl Client {
     }
 }
 
-/// The way of one call from node to node. Its functions choose the next node after a failed attempt
-/// at the place `at`, and return the pause before it. `None` ends the call.
+/// The retry state of one call. After a failed attempt on the coordinator with index `at`, its
+/// methods select the next coordinator and return the delay, or `None` to give up.
 struct RetryState<'a> {
     nodes: &'a CoordinatorList,
     backoff: Backoff,
-    /// Hints that were followed without a pause.
+    /// Number of leader hints followed so far.
     hints: u32,
-    /// Nodes that had their turn.
+    /// Number of coordinators tried so far in round-robin order.
     turns: usize,
-    /// The leader that the node whose turn it is has named.
+    /// The leader that the current coordinator pointed to, which is tried next.
     hinted_leader: Option<Arc<CoordinatorConnection>>,
 }
 
@@ -290,8 +297,8 @@ impl RetryState<'_> {
         }
     }
 
-    /// A hint is followed once and then forgotten. It may be old, or name an address that this host
-    /// cannot reach, so the turn then passes to the node after the one that gave it.
+    /// Selects the next coordinator in round-robin order. A leader hint is followed once and then
+    /// forgotten, because it may be stale or unreachable from this host.
     fn next_round_robin(&mut self, at: usize, next: RetryDecision) -> Option<Duration> {
         self.hinted_leader = match (next, &self.hinted_leader) {
             (RetryDecision::GiveUp, _) => return None,
@@ -307,13 +314,14 @@ impl RetryState<'_> {
         Some(if ends_round { self.jittered_delay() } else { Duration::ZERO })
     }
 
-    /// Full jitter: clients that failed together do not come back together.
+    /// Returns the next backoff delay with full jitter, so that clients that failed together do not
+    /// retry together.
     fn jittered_delay(&mut self) -> Duration {
         self.backoff.next_delay().mul_f64(rand::random_range(0.0..1.0))
     }
 }
 
-/// Whether a failed attempt may have been carried out all the same.
+/// True if a failed attempt may nevertheless have taken effect.
 fn may_have_taken_effect(status: &Status, refused: &Option<Refused>) -> bool {
     match refused {
         Some(refused) => refused.rule == rule::OUTCOME_UNKNOWN,
@@ -321,7 +329,7 @@ fn may_have_taken_effect(status: &Status, refused: &Option<Refused>) -> bool {
     }
 }
 
-/// Whether the attempt failed before there was a connection: no node has read the request.
+/// True if the attempt failed while connecting, so that no coordinator has received the request.
 pub(super) fn never_connected(status: &Status) -> bool {
     let first = std::error::Error::source(status);
     std::iter::successors(first, |error| error.source()).any(|error| error.is::<ConnectError>())
@@ -340,20 +348,20 @@ fn decide_retry(
             Some(leader) => RetryDecision::Follow(leader.address.clone()),
             None => RetryDecision::Again { elsewhere: true, at_least },
         },
-        // A command reports these two at once, each with its own exit code.
+        // The CLI reports these two errors immediately, each with its own exit code.
         (Code::Internal, _) if retry_mode == RetryMode::InTurn => RetryDecision::GiveUp,
         (Code::ResourceExhausted, _)
             if retry_mode == RetryMode::InTurn && safety == Safety::Once =>
         {
             RetryDecision::GiveUp
         }
-        // Too much is under way there; another node would only pass it on to the same leader.
+        // The coordinator is overloaded. Another coordinator would only forward the request to the
+        // same leader.
         (Code::ResourceExhausted, Some(refused)) if refused.rule == rule::OVERLOADED => {
             RetryDecision::Again { elsewhere: false, at_least }
         }
-        // No answer, or none that says whether it was done. `Unknown` is how a connection arrives
-        // that broke, or that the server refused after its handshake. `Internal` without details is
-        // how a reset stream does.
+        // The outcome is unknown. `Unknown` indicates a connection that broke or was rejected after
+        // the handshake, and `Internal` without details indicates a reset stream.
         (Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown, _)
         | (Code::Internal, None)
             if safety != Safety::Once || never_connected(status) =>

@@ -1,10 +1,10 @@
-//! A session's place in one election, and the order of what is said about it.
+//! Orders a session's campaigns and resignations within one election.
 //!
-//! A resignation that is delayed on its way and arrives after a new campaign of the same session
-//! was granted must not end a lease that its holder believes in (S5). One of a lease names its
-//! epoch, and the cluster refuses it then. One of a place in the queue has none to name. So
-//! campaigns and resignations of one seat share one lane as well: once a later one was applied, an
-//! earlier one is refused for as long as the cluster remembers the lane.
+//! A delayed resignation must not end a lease that a later campaign of the same session has won, or
+//! the lease exclusivity rule (S5) would be violated. The resignation of a lease includes its
+//! epoch, so the cluster can refuse a stale one, but a queued candidate has no epoch. Campaigns and
+//! resignations therefore also share one idempotency slot: once a later request is applied, the
+//! cluster refuses earlier ones for as long as it remembers the slot.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,25 +14,26 @@ use regent_core::id::ElectionName;
 
 use super::idempotency::ClientIdempotencySlot;
 
-/// One seat.
+/// The state of one session in one election.
 #[derive(Debug)]
 pub(super) struct Candidacy {
     /// Held during each campaign or resignation, so that they reach the cluster one by one.
     pub idempotency_slot: tokio::sync::Mutex<ClientIdempotencySlot>,
     taken: AtomicBool,
-    /// Rises with each campaign: a resignation in the background that a new campaign has overtaken
-    /// must not be sent any more.
+    /// Incremented by each campaign, so that a background resignation can detect that it has been
+    /// superseded.
     generation: AtomicU64,
 }
 
-/// The seats of a session; one per election it ever campaigned in.
+/// A session's candidacies, one for each election in which it has ever campaigned.
 #[derive(Debug, Default)]
 pub(super) struct Candidacies {
     by_election: Mutex<HashMap<ElectionName, Arc<Candidacy>>>,
 }
 
 impl Candidacies {
-    /// Takes the seat in `election`; `None` while a campaign or lease of this session has it.
+    /// Acquires the candidacy for `election`. Returns `None` if a campaign or lease of this session
+    /// already has it.
     pub fn take(&self, election: &ElectionName) -> Option<Arc<Candidacy>> {
         let mut candidacies = self.by_election.lock().unwrap_or_else(PoisonError::into_inner);
         let candidacy = candidacies.entry(election.clone()).or_insert_with(|| {
@@ -51,7 +52,8 @@ impl Candidacies {
 }
 
 impl Candidacy {
-    /// Frees the seat; returns the generation that a resignation of it must still find.
+    /// Releases the candidacy and returns its generation. A resignation is sent only while that
+    /// generation is current.
     pub fn free(&self) -> u64 {
         let generation = self.generation();
         self.taken.store(false, Ordering::Release);

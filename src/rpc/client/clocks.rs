@@ -1,13 +1,13 @@
-//! C9 for a holder: is this machine's clock one that a lease can be counted with?
+//! Implements the clock skew rule (C9) for lease holders, by checking whether this machine's clock
+//! can be trusted to time a lease.
 //!
-//! A pause by a hypervisor cannot be seen from inside, and neither can a clock that runs slow: both
-//! make a lease last longer here than at the nodes. So now and then every node of the keep-alive is
-//! asked what its clock shows, and a clock that a majority of the voters contradicts ends the
-//! leases. A clock that went back, or of another boot, is none at all: this process was restored or
-//! moved.
+//! A hypervisor pause or a slow clock is invisible locally, but makes a lease last longer here than
+//! on the coordinators. The client therefore probes the coordinators' clocks periodically, and ends
+//! its leases if a majority of the voters disagrees. It also ends them if its clock went backwards
+//! or the boot id changed, which means that the process was restored or migrated.
 //!
-//! This must only ever end leases. What it cannot prove (too few nodes answer, an old node tells
-//! nothing) leaves them to C1.
+//! This check can only end leases. If it is inconclusive, because too few coordinators answer or
+//! they run an old release, the early holder expiry rule (C1) still applies.
 
 use std::collections::HashMap;
 
@@ -22,60 +22,65 @@ use regent_core::time::{ClockReading, Micros};
 use crate::clock::Clock;
 use crate::pb::v1;
 
-/// Shortest time between two rounds: nodes compare themselves as often.
+/// Minimum interval between rounds of clock probes. Coordinators compare their own clocks at the
+/// same rate.
 const MIN_PROBE_INTERVAL: Micros = Micros::from_ms(1_000);
-/// Rounds per ttl: a pause is found while most of the lease is still to come, and the questions
-/// are few beside the renewals.
+/// Number of probe rounds per lease TTL. This detects a pause early in the lease, and adds little
+/// traffic to the renewals.
 const ROUNDS_PER_TTL: u64 = 4;
-/// The same for a client that holds nothing.
+/// Minimum probe interval for a client that holds no lease.
 const NO_LEASE_PROBE_INTERVAL: Micros = Micros::from_ms(1_500);
-/// The same for a resting agent whose lapse proves nothing (Q7). A new grant, policy or sync set wakes it,
-/// and it then begins a round.
+/// Minimum probe interval for an idle agent whose lease expiry cannot count as a fencing proof,
+/// under the idle clock check rule (Q7). A new grant, policy or set of synchronous standbys ends
+/// idle polling, and probing speeds up again.
 const IDLE_AGENT_PROBE_INTERVAL: Micros = Micros::from_ms(9_000);
-// A rate within rho must not add up to a jump between two rounds, even if the second one is late.
+// Drift within the allowed rate must not add up to an apparent clock jump between two rounds, even
+// if the second round is late.
 const _: () = assert!(
     (IDLE_AGENT_PROBE_INTERVAL.0 + 2 * STANDBY_IDLE_INTERVAL.0) / 1_000 * MAX_CLOCK_DRIFT_PPM
         <= PAUSE_MARGIN_MS * 1_000_000
 );
-/// A round waits so long for renewals whose message it can share, and at rest for one more report.
+/// How long a probe round may be delayed so that it can share a message with renewals. An idle
+/// agent waits for its next report instead.
 const MAX_PROBE_DELAY: Micros = Micros::from_ms(400);
 
-/// How much a client depends on its clock.
+/// How much a client currently depends on its clock, which determines how often it probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClockReliance {
-    /// It holds a lease, or may get one at any time.
+    /// The client holds a lease, or may be granted one at any time.
     MayHold,
-    /// Its only session idles.
+    /// The client's only session is idle.
     Idles,
-    /// It is the resting agent of a standby.
+    /// The client is the idle agent of a standby.
     Rests,
-    /// It is the resting agent of a primary whose lapse cannot come to prove anything.
+    /// The client is the idle agent of a primary whose lease expiry can never count as a fencing
+    /// proof.
     ProvesNothing,
 }
 
-/// What the keeper does when a round may begin.
+/// The state of the renewer task, which determines whether a round of clock probes is due.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ProbeContext {
-    /// The shortest ttl of its sessions.
+    /// The shortest TTL among the client's sessions.
     pub ttl_ms: u64,
     pub activity: ClockReliance,
-    /// It is about to send renewals.
+    /// True if renewals are about to be sent, so that a probe can share their message.
     pub is_sending_renewals: bool,
 }
 
-/// What is known of this machine's clock.
+/// Compares this machine's clock with the coordinators' clocks.
 pub(super) struct ClockSkewMonitor {
     skew: SkewDetector,
     boot_id: Option<String>,
-    /// The newest reading of the one task that asks.
+    /// The most recent local clock reading, used to detect a clock that goes backwards.
     latest: ClockReading,
     round: u64,
     last_round: Option<ClockReading>,
-    /// By stream: which round it was asked in, and when.
+    /// The unanswered probe of each stream: its round number and when it was sent.
     pending_probes: HashMap<u64, (u64, ClockReading)>,
-    /// Found wrong by itself, without any node.
+    /// True if the local clock went backwards or the boot id changed.
     clock_changed: bool,
-    /// The activity at the keeper's last turn.
+    /// The activity when the renewer task last checked for a due round.
     activity: ClockReliance,
 }
 
@@ -93,12 +98,14 @@ impl ClockSkewMonitor {
         }
     }
 
-    /// Whether a rest ends with `activity`. A round is then due at once.
+    /// True if changing to `activity` ends a standby agent's idle polling, which makes a probe
+    /// round due immediately.
     pub fn ends_idle_polling(&self, activity: ClockReliance) -> bool {
         self.activity == ClockReliance::Rests && activity != ClockReliance::Rests
     }
 
-    /// Begins a round if one is due; its number, for [`Clocks::ask`].
+    /// Starts a probe round if one is due, and returns its number for
+    /// [`ClockSkewMonitor::record_probe_sent`].
     pub fn begin_round(&mut self, clock: &dyn Clock, moment: ProbeContext) -> Option<u64> {
         let now = clock.now();
         let back = now.boottime_us < self.latest.boottime_us || now.raw_us < self.latest.raw_us;
@@ -131,17 +138,18 @@ impl ClockSkewMonitor {
         Some(self.round)
     }
 
-    /// A stream is about to be asked in this round; `now` was read before.
+    /// Records that a probe is about to be sent on `stream`. `now` must have been read before
+    /// sending.
     pub fn record_probe_sent(&mut self, stream: u64, round: u64, now: ClockReading) {
         self.pending_probes.insert(stream, (round, now));
     }
 
-    /// A stream is gone, and with it its answer.
+    /// Discards the pending probe of a stream that has closed.
     pub fn forget(&mut self, stream: u64) {
         self.pending_probes.remove(&stream);
     }
 
-    /// What a node's clock showed.
+    /// Records a coordinator's reply to a clock probe.
     pub fn record_probe_reply(
         &mut self,
         stream: u64,
@@ -159,8 +167,9 @@ impl ClockSkewMonitor {
         self.skew.record_exchange(NodeId(reply.node), exchange);
     }
 
-    /// Why no lease may be counted with this clock now, if so. A clock that was changed is taken
-    /// as a new one from here on: sessions opened after this are counted with it.
+    /// Returns the reason why this clock cannot be trusted to time a lease, or `None` if it can. A
+    /// clock that changed is reported once and then treated as a new clock, which later sessions
+    /// may use.
     pub fn take_distrust_reason(&mut self, clock: &dyn Clock) -> Option<VoidReason> {
         if std::mem::take(&mut self.clock_changed) {
             self.boot_id = clock.boot();

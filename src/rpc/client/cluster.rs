@@ -1,4 +1,4 @@
-//! The cluster itself: status, members, backup.
+//! Client methods for the coordinator cluster itself: status, membership and backups.
 
 use regent_core::id::NodeId;
 use tonic::Streaming;
@@ -9,34 +9,34 @@ use crate::convert::common::locality_to_proto;
 use crate::method;
 use crate::pb::v1;
 
-/// A node that was added, as a learner.
+/// The result of adding a coordinator as a learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddedMember {
-    /// The id it was given.
+    /// The id that was assigned to the new coordinator.
     pub node: NodeId,
 }
 
 impl Client {
-    /// Status of the cluster, as the node that answers sees it.
+    /// Returns the cluster's status, as the answering coordinator sees it.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn status(&self) -> Result<v1::StatusResponse, CallError> {
         self.read(method::STATUS, &v1::StatusRequest {}).await
     }
 
-    /// All members.
+    /// Lists all coordinators of the cluster.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn list_members(&self) -> Result<v1::ListMembersResponse, CallError> {
         self.read(method::LIST_MEMBERS, &v1::ListMembersRequest {}).await
     }
 
-    /// Adds a node as a learner.
+    /// Adds a coordinator as a non-voting learner.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn add_member(&self, member: &NewMember) -> Result<AddedMember, CallError> {
         let (_slot, request) = self.reserve_request_id();
         let request = v1::AddMemberRequest {
@@ -46,42 +46,45 @@ impl Client {
             locality: Some(locality_to_proto(&member.locality)),
             label: member.label.clone(),
         };
-        // Long by nature (the new node must answer), so one attempt has all the time.
+        // This call is slow because the new coordinator must respond, so a single attempt gets the
+        // whole timeout.
         let response = self.call(Safety::Once, method::ADD_MEMBER, &request).await?;
         Ok(AddedMember { node: NodeId(response.node) })
     }
 
-    /// Makes a caught-up learner a voter.
+    /// Promotes a learner that has caught up to a voter.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn promote_member(&self, node: NodeId) -> Result<(), CallError> {
         let request = v1::PromoteMemberRequest { node: node.0, replaces: 0 };
         self.call(Safety::Once, method::PROMOTE_MEMBER, &request).await.map(drop)
     }
 
-    /// Removes a node.
+    /// Removes a coordinator from the cluster.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn remove_member(&self, node: NodeId) -> Result<(), CallError> {
         let request = v1::RemoveMemberRequest { node: node.0 };
         self.call(Safety::Once, method::REMOVE_MEMBER, &request).await.map(drop)
     }
 
-    /// Hands leadership to `to`, or to the most caught-up other voter. Returns the new leader.
+    /// Transfers Raft leadership to `to`, or else to the most up-to-date other voter. Returns the
+    /// new leader.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the call fails.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, CallError> {
         let request = v1::TransferLeaderRequest { to: to.map_or(0, |node| node.0) };
         Ok(NodeId(self.call(Safety::Once, method::TRANSFER_LEADER, &request).await?.leader))
     }
 
-    /// A consistent copy of the replicated state, in chunks. The deadline is the caller's.
+    /// Streams a consistent copy of the replicated state in chunks. The caller must apply its own
+    /// timeout to the stream.
     ///
     /// # Errors
-    /// [`CallError`] when no node begins; later the stream's own status.
+    /// [`CallError`] if no coordinator opens the stream. Later errors arrive through the stream.
     pub async fn backup(&self) -> Result<Streaming<v1::BackupChunk>, CallError> {
         let request = v1::BackupRequest {};
         self.retry(Safety::Read, |calls, _| method::BACKUP.open(calls.channel(), &request)).await

@@ -1,11 +1,12 @@
-//! Which node an agent speaks to: a near one that answers, and that reaches a majority.
+//! Chooses the coordinator for an agent's stream: a nearby one that responds and can reach a
+//! majority.
 //!
-//! Orders, receipts and renewals of a role change follow each other, so each detour over a far node adds to
-//! the outage. Among the near nodes an agent prefers the one on its own host, or else in its zone: the loss
-//! of another host or zone then breaks no stream that its failover needs.
+//! The messages of a role change are sequential, so every round trip to a distant coordinator
+//! lengthens the outage. An agent prefers the coordinator on its own host, and then one in its
+//! zone, so that the loss of another host or zone breaks no stream that its failover needs.
 //!
-//! While that node is near and commits the agent's renewals, nothing here has a timer, and only
-//! an agent that wakes asks it anything.
+//! While the chosen coordinator is near and commits the agent's renewals, this module runs no
+//! timer, and probes it only when the agent leaves idle polling.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,41 +24,45 @@ use crate::convert::common::{Freshness, freshness_to_proto, parse_locality};
 use crate::method;
 use crate::pb::v1;
 
-/// A node is left when it answers nothing for so long. Until its agents speak to another one, they neither
-/// hear of a fence nor count as witnesses.
+/// An agent leaves a coordinator that has not responded for this long. Until it connects to another
+/// one, the agent cannot learn of a fence or count as a witness.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(600);
-/// The same for a standby that wakes. If its node fell silent together with the primary, the standby has
-/// spent a part of that time on its ping.
+/// Replaces `SILENT_AFTER` for a standby that leaves idle polling. If its coordinator went silent
+/// together with the primary, the standby has already spent part of the timeout on its ping.
 const SILENT_AFTER_IDLE: Duration =
     SILENT_AFTER.saturating_sub(Duration::from_micros(PING_WITHIN.0));
-/// How long the node of the agent's stream may differ from the node that commits its renewals. A
-/// node that is cut off from the others still talks to its agents, but nothing that they say
-/// reaches the leader. Renewals leave such a node within a third of a second. After `APART` the
-/// client asks the node of the stream whether it reaches a majority. It does not ask earlier,
-/// because an election makes renewals change their node too.
+/// How long renewals may use a different coordinator than the agent's stream before the client
+/// checks that the stream's coordinator can reach a majority.
+///
+/// A partitioned coordinator still talks to its agents, but cannot forward their messages to the
+/// Raft leader. Renewals leave it within a third of a second. The check waits longer, because a
+/// Raft election also moves renewals to another coordinator.
 const MAJORITY_CHECK_AFTER: Duration = Duration::from_secs(2);
-/// Between two questions to a node that commits no renewals. After an election all agents of a fleet ask.
+/// Interval between probes of a coordinator that commits no renewals. It limits the load after a
+/// Raft election, when all agents probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that needs longer to confirm a read is of no use to an agent.
+/// A coordinator that takes longer than this to confirm a read is unusable for an agent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node that answers this fast is near enough.
+/// A coordinator that responds within this time counts as near.
 const NEAR_LATENCY: Duration = Duration::from_millis(20);
-/// Questions in a row by which distances are compared.
+/// Number of consecutive probes used to compare the latency of coordinators.
 const LATENCY_PROBE_COUNT: u32 = 4;
-/// A node is far if it needs this much longer for them than the fastest one.
+/// A coordinator counts as distant if its latency probes take this much longer than those of the
+/// fastest coordinator.
 const FAR_LATENCY_MARGIN: Duration = Duration::from_millis(100);
-/// A node of the agent's zone answers at most so much later than the first one.
+/// How long to wait, after the first response, for a response from a coordinator in the agent's
+/// zone.
 const SAME_ZONE_WAIT: Duration = Duration::from_millis(250);
-/// The longest search for the nearest node.
+/// Time limit of a search for the nearest coordinator.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often an agent at a far node looks for a nearer one. A near node may have come back.
+/// How often an agent on a distant coordinator searches for a nearer one, which may have come back.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
-/// A read that a node answers by itself.
+/// Freshness of a read that a coordinator serves locally, without contacting the Raft leader.
 const ANY_AGE: Freshness = Freshness::MaxAgeMs(u64::MAX);
 
 impl Client {
-    /// Asks the node beside this agent from now on, or else the nearest one or one that is nearly as near. It
-    /// takes at most two seconds.
+    /// Switches to the coordinator on this agent's host or in its zone, or else to one with nearly
+    /// the lowest latency. Takes at most two seconds.
     pub async fn choose_nearby_coordinator(&self, service: &ServiceName) {
         let (at, _) = self.inner.nodes.current();
         let search = async {
@@ -75,7 +80,8 @@ impl Client {
     }
 }
 
-/// Returns why the stream to the node at `at` must end. The next stream goes to a better node.
+/// Waits until the stream to the coordinator at index `at` must end, and returns the reason. The
+/// next stream goes to a better coordinator.
 pub(super) async fn wait_for_reason_to_leave(
     client: Client,
     at: usize,
@@ -93,7 +99,7 @@ pub(super) async fn wait_for_reason_to_leave(
     }
 }
 
-/// Returns when the node is frozen, or cut off from the other nodes.
+/// Returns when the coordinator is frozen or partitioned from the other coordinators.
 async fn wait_for_failure(
     client: &Client,
     at: usize,
@@ -131,7 +137,7 @@ async fn wait_for_failure(
     }
 }
 
-/// Returns when the node does not answer an agent that wakes.
+/// Returns when the coordinator does not respond to an agent that has just left idle polling.
 async fn wait_for_failure_after_idle(
     client: &Client,
     node: &CoordinatorConnection,
@@ -145,7 +151,8 @@ async fn wait_for_failure_after_idle(
     }
 }
 
-/// Asks `node`, and goes to a node that [`outruns`] it. Returns whether there was one.
+/// Probes `node`, and switches to another coordinator if `node` stays silent for `patience` while
+/// the other responds. Returns true if it switched.
 async fn switch_if_silent(
     client: &Client,
     node: &CoordinatorConnection,
@@ -161,9 +168,12 @@ async fn switch_if_silent(
     faster.inspect(|other| nodes.switch_to(&other.address)).is_some()
 }
 
-/// The first of `others` that answers before `home` does, if `home` is silent for `patience`. The others are
-/// asked later. So an agent stays if all nodes are equally slow: each new stream is an entry of the log, and
-/// a fleet that moves would keep overloaded nodes overloaded.
+/// Returns the first of `others` to respond before `home` does, provided that `home` stays silent
+/// for `patience`.
+///
+/// The others are probed later than `home`, so an agent stays where it is if all coordinators are
+/// equally slow. Each new stream costs a Raft log entry, so agents that kept moving would prolong
+/// an overload.
 async fn first_faster_responder<T>(
     home: impl Future,
     mut others: FuturesUnordered<impl Future<Output = Option<T>>>,
@@ -186,8 +196,8 @@ async fn first_faster_responder<T>(
     }
 }
 
-/// Returns a node that is beside the agent or much nearer than `node`, once there is one that reaches a
-/// majority.
+/// Waits for a coordinator that can reach a majority and is either colocated with the agent or much
+/// nearer than `node`.
 async fn wait_for_nearer_coordinator(
     client: &Client,
     at: usize,
@@ -195,7 +205,7 @@ async fn wait_for_nearer_coordinator(
     service: &ServiceName,
 ) -> Arc<CoordinatorConnection> {
     loop {
-        // The agents of a node that is back do not return together.
+        // Add jitter, so that agents do not all return to a recovered coordinator at once.
         tokio::time::sleep(SEARCH_INTERVAL.mul_f64(rand::random_range(0.5..1.0))).await;
         let is_near =
             async || timeout(NEAR_LATENCY, probe_read(node, service, ANY_AGE)).await.is_ok();
@@ -216,14 +226,14 @@ async fn wait_for_nearer_coordinator(
     }
 }
 
-/// The node that shares most with the agent's instance.
+/// Result of the search for a coordinator on the agent's host or in its zone.
 enum ColocatedCoordinator {
-    /// The node in use.
+    /// The coordinator in use is the closest.
     This,
     Other(Arc<CoordinatorConnection>),
-    /// No node is in its zone.
+    /// No coordinator is in the agent's zone.
     None,
-    /// A node that has not answered may be.
+    /// None was found, but a coordinator that did not respond may be in the agent's zone.
     Unknown,
 }
 
@@ -246,7 +256,7 @@ async fn find_colocated(client: &Client, at: usize, service: &ServiceName) -> Co
         }
         until = until.min(Instant::now() + SAME_ZONE_WAIT);
     }
-    // The search begins at the node in use, so agents stay spread over the nodes of one zone.
+    // Start at the coordinator in use, so that agents stay spread over the coordinators of a zone.
     let order = || (0..nodes.len()).map(|step| (at + step) % nodes.len());
     let most = shares.iter().max().copied().flatten().filter(|most| *most > Shared::Nothing);
     match order().find(|place| most.is_some() && shares[*place] == most) {
@@ -257,8 +267,8 @@ async fn find_colocated(client: &Client, at: usize, service: &ServiceName) -> Co
     }
 }
 
-/// The node that answers fastest, if the node at `at` is far behind it. Agents stay spread over the nodes
-/// that are about equally near.
+/// Returns the fastest coordinator if the one at index `at` is much slower. Small differences are
+/// ignored, so that agents stay spread over equally near coordinators.
 async fn find_much_nearer(
     client: &Client,
     at: usize,
@@ -285,7 +295,7 @@ async fn find_much_nearer(
     None
 }
 
-/// Whether a node can answer a read that a majority has to confirm.
+/// True if the coordinator can serve a linearizable read, which a majority must confirm.
 async fn reaches_majority(node: &CoordinatorConnection, service: &ServiceName) -> bool {
     matches!(
         timeout(PROBE_TIMEOUT, probe_read(node, service, Freshness::Linearizable)).await,
@@ -293,7 +303,7 @@ async fn reaches_majority(node: &CoordinatorConnection, service: &ServiceName) -
     )
 }
 
-/// Whether a node answers a read by itself.
+/// True if the coordinator responds to a local read.
 async fn is_responsive(node: &CoordinatorConnection, service: &ServiceName) -> bool {
     !probe_read(node, service, ANY_AGE).await.is_err_and(|status| status.code() != Code::NotFound)
 }

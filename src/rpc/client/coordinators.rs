@@ -1,4 +1,4 @@
-//! The nodes a client knows, and which one to ask next.
+//! The list of coordinators that a client knows, and the choice of which one to call next.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,11 +14,11 @@ use crate::calls::CoordinatorCalls;
 use crate::channel::{BadAddress, ChannelOptions, connect_with};
 use crate::tls::{ExpectPeer, Tls};
 
-/// Nodes remembered at most: hints of a cluster that replaces its members again and again must not
-/// grow a client for ever.
+/// Maximum number of coordinators to remember. Without a limit, the leader hints of a cluster that
+/// keeps replacing its members would grow the list forever.
 const MAX_COORDINATORS: usize = 64;
 
-/// No place in the list.
+/// Index value that refers to no coordinator.
 const NO_COORDINATOR: usize = usize::MAX;
 
 #[derive(Debug)]
@@ -43,21 +43,23 @@ impl CoordinatorConnection {
 #[derive(Debug)]
 pub(super) struct CoordinatorList {
     list: RwLock<Vec<Arc<CoordinatorConnection>>>,
-    /// The node that answered last.
+    /// Index of the coordinator that receives the next call, normally the last one that responded.
     current: AtomicUsize,
-    /// The node through which a renewal was committed last; [`NOBODY`] before the first.
+    /// Index of the coordinator that last committed a renewal, or [`NO_COORDINATOR`] before the
+    /// first renewal.
     renewing: AtomicUsize,
-    /// The node of the agent's newest stream; [`NOBODY`] if this client is no agent.
+    /// Index of the coordinator of the agent's newest stream, or [`NO_COORDINATOR`] if this client
+    /// is not an agent.
     stream_index: AtomicUsize,
-    /// Renewals have left that node.
+    /// Notified when renewals leave the coordinator of the agent's stream.
     stream_suspected: Notify,
-    /// `renewing` has changed.
+    /// Notified when `renewing` changes.
     renewing_changed: Notify,
-    /// A standby's agent has ended its rest.
+    /// Notified when a standby's agent leaves idle polling.
     idle_ended: Notify,
     tls: Arc<Tls>,
     options: ChannelOptions,
-    /// How long data may stay unacknowledged.
+    /// How long sent data may stay unacknowledged before the connection is considered dead.
     ack_timeout: Option<Duration>,
 }
 
@@ -74,7 +76,7 @@ impl CoordinatorList {
         if list.is_empty() {
             return Err(OpenError::NoEndpoint);
         }
-        // Clients begin at different nodes, so that not all of them hang on the first one.
+        // Start at a random coordinator, so that clients do not all connect to the first one.
         let current = AtomicUsize::new(rand::random_range(0..list.len()));
         let (renewing, stream_index) =
             (AtomicUsize::new(NO_COORDINATOR), AtomicUsize::new(NO_COORDINATOR));
@@ -98,8 +100,8 @@ impl CoordinatorList {
         self.list.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The id under which a request of a lane is sent. A lane belongs to the principal that used it
-    /// first, and a corrected certificate can have another one. So each principal has its own ids.
+    /// Makes a request id specific to this client's TLS principal. An idempotency slot belongs to
+    /// the principal that first used it, and a replaced certificate may have a different principal.
     pub fn scope_to_principal(&self, request: IdempotencyKey) -> IdempotencyKey {
         IdempotencyKey {
             client: ClientId((request.client.0 ^ self.tls.principal_hash()).max(1)),
@@ -107,7 +109,8 @@ impl CoordinatorList {
         }
     }
 
-    /// The instance that the certificate names, if this client is an agent.
+    /// Returns the instance in the client's TLS certificate, or `None` if this client is not an
+    /// agent.
     pub fn instance(&self) -> Option<InstanceName> {
         self.tls.principal().instance().map(|(_, instance)| instance)
     }
@@ -124,7 +127,8 @@ impl CoordinatorList {
         self.read().iter().map(|node| (node.address.clone(), node.calls.channel())).collect()
     }
 
-    /// The node at `address`. An unknown one is not remembered.
+    /// Returns the connection to `address`. An unknown address gets a new connection that is not
+    /// added to the list.
     pub fn find(&self, address: &str) -> Result<Arc<CoordinatorConnection>, BadAddress> {
         let known = self.read().iter().find(|node| node.address == address).cloned();
         known.map_or_else(
@@ -133,21 +137,22 @@ impl CoordinatorList {
         )
     }
 
-    /// The node to ask now, and its place for [`Nodes::leave`].
+    /// Returns the coordinator to call now, with its index for [`CoordinatorList::advance_past`].
     pub fn current(&self) -> (usize, Arc<CoordinatorConnection>) {
         let list = self.read();
         let at = self.current.load(Ordering::Relaxed) % list.len();
         (at, Arc::clone(&list[at]))
     }
 
-    /// The node at `at` gave no answer: the next call goes to the next one. Many calls may say so
-    /// at once and must move on by one node, not by many.
+    /// Moves on from the unresponsive coordinator at index `at`. If many concurrent calls report
+    /// the same failure, the index advances only once.
     pub fn advance_past(&self, at: usize) {
         let next = (at + 1) % self.read().len();
         let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// A renewal was committed through the node at `address`: it reaches a majority.
+    /// Records that the coordinator at `address` committed a renewal, which shows that it can reach
+    /// a majority.
     pub fn record_renewal(&self, address: &str) {
         if let Some(at) = self.read().iter().position(|node| node.address == address)
             && self.renewing.swap(at, Ordering::Relaxed) != at
@@ -156,29 +161,29 @@ impl CoordinatorList {
         }
     }
 
-    /// Returns when renewals are committed through another node than the one at `at`.
+    /// Waits until renewals are committed through a coordinator other than the one at index `at`.
     pub async fn wait_renewing_elsewhere(&self, at: usize) {
         while !self.renews_elsewhere(at) {
             self.renewing_changed.notified().await;
         }
     }
 
-    /// A standby's agent has ended its rest.
+    /// Signals that a standby's agent has left idle polling.
     pub fn wake(&self) {
         self.idle_ended.notify_waiters();
     }
 
-    /// Returns at the next [`Nodes::wake`].
+    /// Returns at the next [`CoordinatorList::wake`].
     pub async fn woken(&self) {
         self.idle_ended.notified().await;
     }
 
-    /// Whether renewals are committed through another node than the one at `at`.
+    /// True if renewals are committed through a coordinator other than the one at index `at`.
     pub fn renews_elsewhere(&self, at: usize) -> bool {
         ![at, NO_COORDINATOR].contains(&self.renewing.load(Ordering::Relaxed))
     }
 
-    /// Asks the node through which renewals are committed from now on.
+    /// Sends further calls to the coordinator that commits this client's renewals.
     pub fn switch_to_renewing(&self) {
         let at = self.renewing.load(Ordering::Relaxed);
         if at != NO_COORDINATOR {
@@ -186,31 +191,33 @@ impl CoordinatorList {
         }
     }
 
-    /// The agent's stream goes to the node at `at`.
+    /// Records that the agent's stream is connected to the coordinator at index `at`.
     pub fn set_stream_coordinator(&self, at: usize) {
         self.stream_index.store(at, Ordering::Relaxed);
     }
 
-    /// The node of the agent's stream, and its place.
+    /// Returns the coordinator of the agent's stream, with its index.
     pub fn stream_coordinator(&self) -> Option<(usize, Arc<CoordinatorConnection>)> {
         let at = self.stream_index.load(Ordering::Relaxed);
         self.read().get(at).map(|node| (at, Arc::clone(node)))
     }
 
-    /// Renewals have left the node at `address`, because it was silent or ended their stream.
+    /// Reports that renewals have left the coordinator at `address`, because it timed out or closed
+    /// their stream.
     pub fn mark_suspect(&self, address: &str) {
         if self.stream_coordinator().is_some_and(|(_, home)| home.address == address) {
             self.stream_suspected.notify_one();
         }
     }
 
-    /// Returns when renewals have left the node of the agent's stream.
+    /// Waits until renewals have left the coordinator of the agent's stream.
     pub async fn wait_until_suspect(&self) {
         self.stream_suspected.notified().await;
     }
 
-    /// Asks the node at `address` from now on. Only a node with a verified certificate can name
-    /// another address, and the process that answers there must show a node's certificate itself.
+    /// Sends further calls to the coordinator at `address`. Following a redirect is safe, because
+    /// only an authenticated coordinator can supply the address, and the server there must also
+    /// present a coordinator's certificate.
     pub fn switch_to(&self, address: &str) {
         let mut list = self.list.write().unwrap_or_else(PoisonError::into_inner);
         let at = match list.iter().position(|node| node.address == address) {

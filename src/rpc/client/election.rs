@@ -1,5 +1,5 @@
-//! Elections and sessions, one function for each call. A program that wants to hold a lease uses
-//! [`super::lease`] instead.
+//! Client methods for elections and sessions, one for each RPC. A program that needs to hold a
+//! lease should use [`super::lease`] instead.
 
 use regent_core::command::{Expect, IdempotencyKey};
 use regent_core::id::{ElectionName, Epoch, Locality, Nonce, SessionId};
@@ -15,10 +15,10 @@ use crate::convert::election::ObserveScope;
 use crate::method;
 use crate::pb::v1;
 
-/// Refuses the answer of a node that does not know the incarnation in which the session was opened.
-/// With a wrong incarnation, no grant would ever seem to belong to the session. The client then
-/// sends the same request again. A node that knows the incarnation answers it with the same
-/// session.
+/// Rejects the response of a coordinator that does not yet know the cluster incarnation in which
+/// the session was opened. With a wrong incarnation, the session would never recognize a grant as
+/// its own. The client then repeats the request, and a coordinator that has caught up returns the
+/// same session.
 fn require_incarnation(
     opened: Response<v1::OpenSessionResponse>,
 ) -> Result<Response<v1::OpenSessionResponse>, Status> {
@@ -32,8 +32,9 @@ fn require_incarnation(
 }
 
 impl Client {
-    /// One election. If the answer names no holder, the election has no leader, or the node cannot
-    /// prove that the leader's lease still runs (C3).
+    /// Returns the state of an election. The response has no holder if the election has no leader,
+    /// or if the coordinator cannot prove that the leader's lease is still valid, as the bounded
+    /// staleness rule (C3) requires.
     ///
     /// # Errors
     /// [`CallError`].
@@ -47,8 +48,8 @@ impl Client {
         self.read(method::LEADER, &request).await
     }
 
-    /// Elections whose names begin with `prefix`: all of them, page after page. The stamp is the
-    /// first page's: nothing in the answer is older.
+    /// Returns all elections whose names begin with `prefix`, fetching every page. The response has
+    /// the stamp (revision) of the first page, so no row is older than that stamp.
     ///
     /// # Errors
     /// [`CallError`].
@@ -61,8 +62,8 @@ impl Client {
         self.list(method::LIST_ELECTIONS, v1::ListElectionsRequest { prefix, read, after }).await
     }
 
-    /// One page of [`Client::list_elections`]: names above `after`, in their order. There are more
-    /// when the answer says so.
+    /// Returns one page of [`Client::list_elections`]: the names that sort after `after`, in order.
+    /// The response's `more` field is true if further pages exist.
     ///
     /// # Errors
     /// [`CallError`].
@@ -110,7 +111,7 @@ impl Client {
         self.write(method::DELETE_ELECTION, message).await
     }
 
-    /// Sees every change of elections.
+    /// Returns a watch that delivers every change to the elections in `scope`.
     pub fn observe(&self, scope: ObserveScope, from: common::From) -> Watch<ElectionEvents> {
         Watch::new(self.clone(), ElectionEvents { scope }, from)
     }
@@ -139,7 +140,8 @@ impl Client {
         self.write(method::CLOSE_SESSION, message).await
     }
 
-    /// On the caller's own lane: see [`super::seat`].
+    /// Sends a campaign under the caller's request id, which orders it relative to the session's
+    /// resignations (see [`super::seat`]).
     pub(super) async fn campaign(
         &self,
         id: IdempotencyKey,
@@ -150,7 +152,8 @@ impl Client {
         self.read(method::CAMPAIGN, &request).await
     }
 
-    /// On the caller's own lane: see [`super::seat`].
+    /// Sends a resignation under the caller's request id, which orders it relative to the session's
+    /// campaigns (see [`super::seat`]).
     pub(super) async fn resign(
         &self,
         id: IdempotencyKey,

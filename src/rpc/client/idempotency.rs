@@ -1,16 +1,16 @@
-//! Lanes: what makes a retried write happen once.
+//! Idempotency slots, which make a retried write take effect only once.
 //!
-//! The cluster remembers the last serial of each lane and its reply. So a lane is used by one write
-//! at a time, and every attempt of that write carries the same serial. A lane whose write was given
-//! up without an answer can be used again: its next serial is higher, and the old attempt, should
-//! it still arrive, is refused.
+//! The cluster remembers the last serial number of each slot and its reply. A slot therefore serves
+//! one write at a time, and every attempt of that write has the same serial number. A slot can be
+//! reused after an abandoned write, because its next serial number is higher, so the cluster
+//! refuses the old attempt if it still arrives.
 
 use std::sync::{Mutex, PoisonError};
 
 use regent_core::command::IdempotencyKey;
 use regent_core::id::{ClientId, Serial};
 
-/// One lane. Its owner runs one write at a time through it.
+/// A client id with a serial number, used to deduplicate one write at a time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientIdempotencySlot {
     client: u64,
@@ -18,26 +18,28 @@ pub(super) struct ClientIdempotencySlot {
 }
 
 impl ClientIdempotencySlot {
-    /// An unused lane. Its id is random and not 0: two clients that share a lane would get each
+    /// Creates a slot with a random, nonzero id. Two clients that shared an id would receive each
     /// other's replies.
     pub fn fresh() -> Self {
         Self { client: rand::random_range(1..=u64::MAX), serial: 0 }
     }
 
-    /// The id of its next write. From here on an older one that is still on its way is refused.
+    /// Returns the request id for the next write. Once the cluster has seen this id, it refuses the
+    /// slot's older writes.
     pub fn next_request_id(&mut self) -> IdempotencyKey {
         self.serial += 1;
         IdempotencyKey { client: ClientId(self.client), serial: Serial(self.serial) }
     }
 }
 
-/// The free lanes of a client. The one used last is used next, so that few are ever in use.
+/// A client's free idempotency slots. The most recently used slot is reused first, so that the
+/// cluster has few to remember.
 #[derive(Debug, Default)]
 pub(super) struct IdempotencyPool {
     free: Mutex<Vec<ClientIdempotencySlot>>,
 }
 
-/// A lane in use by one write; free again when dropped.
+/// An idempotency slot in use by one write. Dropping it returns the slot to the pool.
 #[derive(Debug)]
 pub(super) struct IdempotencyGuard<'a> {
     pool: &'a IdempotencyPool,

@@ -1,4 +1,5 @@
-//! Sessions and leases: keeping the right to act, and knowing at each instant whether it is there.
+//! Sessions and leases: acquiring the permission to act, and checking at any instant whether it is
+//! still valid.
 //!
 //! ```no_run
 //! # use regent_rpc::client::*;
@@ -8,24 +9,23 @@
 //!     .campaign(&"orders".parse()?, b"10.0.0.7:5432", CampaignOptions::default())
 //!     .await?;
 //! while lease.is_held() {
-//!     // One small act, carrying `lease.epoch()` to the resource, which refuses lower ones.
+//!     // Do one short action, and pass `lease.epoch()` to the resource, which refuses lower epochs.
 //! }
 //! # Ok(()) }
 //! ```
 //!
-//! [`Lease::is_held`] turns false before the cluster can give the lease to another session. That
-//! holds whatever happens to networks, nodes, or this process (a freeze, a suspend): the function
-//! reads both clocks itself, and depends on no task. It cannot stop an act that is under way. So
-//! each act must be small, or the resource must check the epoch.
+//! [`Lease::is_held`] becomes false before the cluster can give the lease to another session. This
+//! is true even if the network or the coordinators fail, or this process is frozen or suspended,
+//! because the function reads both clocks itself and depends on no task. It cannot interrupt an
+//! action in progress, so each action must be short, or the resource must check the epoch.
 //!
 //! # Dropping
 //!
-//! A lease that is dropped is over at once, and the client resigns it in the background. It repeats
-//! the resignation until the cluster knows, or the session ends. A session ends when its last
-//! handle is dropped. Its leases are handles, too. The client then closes the session in the
-//! background. Both only help other candidates to get the lease earlier: without them, the leases
-//! run out by themselves. To know that the cluster has heard of it, call [`Lease::resign`] and
-//! [`Session::close`].
+//! A dropped lease ends immediately, and the client resigns it in the background, retrying until
+//! the cluster confirms or the session ends. A session ends when its last handle is dropped (its
+//! leases are handles too), and the client then closes it in the background. Both steps only let
+//! other candidates acquire the lease sooner, since it would expire anyway. To wait for the
+//! cluster's confirmation, call [`Lease::resign`] and [`Session::close`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -46,23 +46,25 @@ use crate::convert::common::locality_to_proto;
 use crate::convert::election::{CampaignOutcome, FENCE_BUDGET_MS, campaign_outcome_from_proto};
 use crate::pb::v1;
 
-/// A task that waits looks again at least this often, even without an announcement. Timers stop
+/// A waiting task rechecks at least this often even without a notification, because timers stop
 /// while the machine is suspended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A session in the queue asks for its place this often, because an announcement may be lost.
+/// A queued session repeats its campaign this often, because the notification of a grant may be
+/// lost.
 const CAMPAIGN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a session is to be.
+/// Options for opening a session.
 #[derive(Clone, Debug)]
 pub struct SessionOptions {
-    /// How long the cluster waits without a renewal. Refused when C6 does not allow it; the
-    /// smallest allowed one is in `status`.
+    /// How long the cluster keeps the session without a renewal. A TTL that is too short for the
+    /// lease timing budget (C6) is refused, and `status` shows the minimum.
     pub ttl: Duration,
     /// How often to renew; `None`: `min(500 ms, ttl/10)`.
     pub renew_interval: Option<Duration>,
-    /// How long this client needs to stop acting. A lease is over this long before its time.
+    /// How long this client needs to stop acting. A lease ends locally this much earlier than its
+    /// TTL.
     pub fence_budget: Duration,
-    /// For people: host and program.
+    /// A human-readable description, such as the host and program name.
     pub label: String,
 }
 
@@ -80,7 +82,7 @@ impl Default for SessionOptions {
 /// How to campaign.
 #[derive(Clone, Debug, Default)]
 pub struct CampaignOptions {
-    /// Higher goes first.
+    /// Candidates with a higher priority win first.
     pub priority: i32,
     /// Where this client is.
     pub locality: Locality,
@@ -88,32 +90,30 @@ pub struct CampaignOptions {
     pub wait: Option<Duration>,
 }
 
-/// Why there is no lease, or not any more.
+/// The reason why a lease was not acquired or has ended.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LeaseError {
-    /// The cluster did not do it.
+    /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The session is over, and everything it held with it: open a new one.
+    /// The session has ended, and so have all its leases. Open a new session.
     #[error("the session has ended: {}", session_end_text(*.0))]
     SessionOver(VoidReason),
     /// The lease is over.
     #[error("the lease of {election} under epoch {epoch} has ended")]
     Over {
-        /// Which election.
         election: ElectionName,
-        /// The epoch that is over.
+        /// The epoch of the lease that has ended.
         epoch: Epoch,
     },
-    /// Another campaign or lease of the same session has this election.
+    /// This session already has a campaign or a lease in this election.
     #[error("this session is already a candidate for, or the leader of, {0}")]
     SeatTaken(ElectionName),
-    /// Others led for as long as this client wanted to wait.
+    /// The election was not won within `CampaignOptions::wait`.
     #[error("did not win the election {election} within {} ms", waited.as_millis())]
     NotWon {
-        /// Which election.
         election: ElectionName,
-        /// How long it waited.
+        /// How long the campaign waited.
         waited: Duration,
     },
 }
@@ -129,7 +129,7 @@ pub(super) fn session_end_text(reason: VoidReason) -> &'static str {
     }
 }
 
-/// An open session. Clones are handles on the same one.
+/// An open session. Clones refer to the same session.
 #[derive(Clone)]
 pub struct Session {
     inner: Arc<SessionInner>,
@@ -151,12 +151,12 @@ impl std::fmt::Debug for Session {
 }
 
 impl Session {
-    /// Opens a session and renews it from now on.
+    /// Opens a session and starts to renew it in the background.
     ///
     /// # Errors
-    /// [`CallError`]; a ttl that is too short is refused with the smallest one that is not.
+    /// [`CallError`]. If the TTL is too short, the error contains the minimum.
     pub async fn open(client: &Client, options: SessionOptions) -> Result<Self, CallError> {
-        // Random per session: a restarted client must never be taken for the one before.
+        // The nonce is random, so that a restarted client is never mistaken for its predecessor.
         let nonce = Nonce(rand::random_range(1..=u64::MAX));
         let request = v1::OpenSessionRequest {
             request: None,
@@ -193,7 +193,6 @@ impl Session {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Its id.
     pub fn id(&self) -> SessionId {
         self.inner.session
     }
@@ -211,12 +210,12 @@ impl Session {
         self.inner.client.renewer().renew_soon(self.inner.session);
     }
 
-    /// The same, with the next message of the agent's stream.
+    /// Renews the session together with the next message on the agent's stream.
     pub(super) fn renew_with_next_message(&self) {
         self.inner.client.renewer().renew_with_next_message(self.inner.session);
     }
 
-    /// Why it is over, if it is.
+    /// Returns why the session has ended, or `None` if it is still open.
     pub fn over(&self) -> Option<VoidReason> {
         self.inner.state.clock().void_reason()
     }
@@ -228,9 +227,9 @@ impl Session {
         clock.valid_until().is_some_and(|until| is_before(now, until))
     }
 
-    /// Asks for the leadership of `election` and waits until it is granted *and* a renewal that
-    /// names the grant is acknowledged (C8). A call that is dropped half-way leaves the queue in
-    /// the background.
+    /// Campaigns for the leadership of `election`. Waits until it is granted *and* a renewal that
+    /// includes the grant is acknowledged, as the grant confirmation rule (C8) requires. If the
+    /// future is dropped, the session leaves the queue in the background.
     ///
     /// # Errors
     /// [`LeaseError`].
@@ -283,9 +282,9 @@ impl Session {
                 inner.client.campaign(slot.next_request_id(), &bid).await
             };
             match answer.map(|answer| campaign_outcome_from_proto(&answer)) {
-                // The grant was there before the renewal that confirmed it, and it is still there.
-                // So the cluster did not take it back as unused in between (C8). From here on, only
-                // the end of the session or a resignation frees it.
+                // The grant existed before the renewal that confirmed it and still exists, so the
+                // cluster has not revoked it as unconfirmed (grant confirmation rule, C8). From now
+                // on, only a resignation or the end of the session releases it.
                 Ok(CampaignOutcome::Granted(epoch)) if confirmed == Some(epoch) => {
                     return Ok(epoch);
                 }
@@ -294,8 +293,8 @@ impl Session {
                     inner.client.renewer().renew_soon(inner.session);
                     confirmed = Some(epoch);
                     if !inner.wait_until_confirmed(epoch).await {
-                        // This grant was given up, or ran out, before it was confirmed. The client
-                        // waits for the next one.
+                        // The grant was given up or expired before it was confirmed, so wait for
+                        // the next one.
                         confirmed = None;
                         place.resign(epoch).await?;
                     }
@@ -314,25 +313,26 @@ impl Session {
                     };
                     let _ = tokio::time::timeout(CAMPAIGN_RETRY_INTERVAL, granted).await;
                 }
-                // No node answers at the moment. The call itself has paused between its attempts.
+                // No coordinator is responding. The call has already paused between its attempts,
+                // so retry at once.
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
-    /// Ends the session. All its leases are over at once, and go to the next candidates.
+    /// Closes the session. All its leases end immediately and pass to the next candidates.
     ///
     /// # Errors
-    /// [`CallError`]: the cluster may not know yet; the leases are over here all the same.
+    /// [`CallError`] if the cluster did not confirm. The leases have still ended locally.
     pub async fn close(self) -> Result<(), CallError> {
         self.inner.end();
         self.inner.client.close_session(self.inner.session, self.inner.nonce).await.map(|_| ())
     }
 
-    /// Stops the renewals without closing the session. The session then lapses in its time, unless
-    /// another one is bound in its place before. A lease that is closed proves less than one that
-    /// lapsed.
+    /// Stops renewing the session without closing it. The session then expires after its TTL,
+    /// unless another session replaces it first. An expired lease is stronger evidence that its
+    /// holder has stopped than a closed one.
     pub fn abandon(&self) {
         self.inner.end();
     }
@@ -345,12 +345,13 @@ impl SessionInner {
 
     fn standing(&self, epoch: Epoch) -> EpochStatus {
         let mut clock = self.state.clock();
-        // The clocks are read while the lock is held. So no later reading can have been judged
-        // before.
+        // Read the time while holding the lock, so that no other thread can have evaluated a later
+        // time first.
         clock.epoch_status(self.now(), epoch)
     }
 
-    /// Waits until a renewal that names `epoch` is acknowledged; false when it is over instead.
+    /// Waits until a renewal that includes `epoch` is acknowledged. Returns false if the lease ends
+    /// first.
     async fn wait_until_confirmed(&self, epoch: Epoch) -> bool {
         let mut happened = self.state.subscribe();
         loop {
@@ -364,7 +365,7 @@ impl SessionInner {
         }
     }
 
-    /// Nothing of this session is held from here on. Returns whether it was open.
+    /// Ends the session and all its leases locally. Returns true if the session was still open.
     fn end(&self) -> bool {
         let was_open = !self.closed.swap(true, Ordering::AcqRel);
         self.state.clock().invalidate(VoidReason::Closed);
@@ -394,12 +395,13 @@ impl Drop for SessionInner {
     }
 }
 
-/// A place in an election, waiting or leading. Given up when dropped.
+/// A session's participation in an election, as a queued candidate or as the leader. Dropping it
+/// resigns.
 struct CandidacyGuard {
     inner: Arc<SessionInner>,
     election: ElectionName,
     candidacy: Arc<Candidacy>,
-    /// The epoch it leads under; `None` while it waits.
+    /// The epoch of the lease, or `None` while the session is still queued.
     epoch: Option<Epoch>,
     given_up: AtomicBool,
 }
@@ -409,7 +411,8 @@ impl CandidacyGuard {
         Self { inner, election, candidacy, epoch: None, given_up: AtomicBool::new(false) }
     }
 
-    /// Gives back a grant that cannot be acted on, on the seat's lane. The place stays taken.
+    /// Resigns an unusable grant through the candidacy's idempotency slot, without ending the
+    /// campaign.
     async fn resign(&self, epoch: Epoch) -> Result<(), CallError> {
         let inner = &self.inner;
         let (session, nonce) = (inner.session, inner.nonce);
@@ -417,13 +420,14 @@ impl CandidacyGuard {
         let id = slot.next_request_id();
         let outcome = inner.client.resign(id, &self.election, session, nonce, Some(epoch)).await;
         match outcome {
-            // Another grant, or none, is in force: the next campaign tells which.
+            // This grant is no longer in force. The next campaign request shows whether another one
+            // is.
             Err(error) if error.kind() == CallErrorKind::Refused => Ok(()),
             outcome => outcome.map(|_| ()),
         }
     }
 
-    /// Ends the place here. Only the first call returns the resignation that must be sent to the
+    /// Ends the candidacy locally. Only the first call returns the resignation to send to the
     /// cluster.
     fn give_up(&self) -> Option<Resignation> {
         if self.given_up.swap(true, Ordering::AcqRel) {
@@ -463,15 +467,15 @@ impl Drop for CandidacyGuard {
     }
 }
 
-/// Runs `work` on the present tokio runtime. Outside a runtime it does nothing, and the leases run
-/// out by themselves.
+/// Spawns `work` on the current tokio runtime. Outside a runtime it does nothing, and the leases
+/// simply expire.
 fn in_background(work: impl Future<Output = ()> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(work);
     }
 }
 
-/// The right to act for an election.
+/// The permission to act as the leader of an election.
 pub struct Lease {
     guard: CandidacyGuard,
 }
@@ -486,12 +490,11 @@ impl std::fmt::Debug for Lease {
 }
 
 impl Lease {
-    /// Which election.
     pub fn election(&self) -> &ElectionName {
         &self.guard.election
     }
 
-    /// The fencing token: give it to the resource with each act.
+    /// Returns the fencing token. Pass it to the protected resource with every action.
     pub fn epoch(&self) -> Epoch {
         self.guard.epoch.unwrap_or(Epoch::NONE)
     }
@@ -502,7 +505,8 @@ impl Lease {
         self.guard.inner.standing(self.epoch()) == EpochStatus::Held
     }
 
-    /// How long acting is allowed if nothing more is heard; zero when it is not.
+    /// Returns how long the lease remains valid without a further renewal, or zero if it is not
+    /// held.
     pub fn held_for(&self) -> Duration {
         if !self.is_held() {
             return Duration::ZERO;
@@ -512,15 +516,16 @@ impl Lease {
         until.map_or(Duration::ZERO, |until| time_until(inner.now(), until))
     }
 
-    /// Ends when the lease is over, for whatever reason. The holder has its fence budget to stop.
-    /// The cluster is told after that, so that a session that lives on does not keep the election.
+    /// Waits until the lease ends for any reason. The holder then has its `fence_budget` to stop
+    /// acting. After that time the client resigns, so that a session that stays open does not block
+    /// the election.
     pub async fn lost(&self) {
         let inner = &self.guard.inner;
         let mut happened = inner.state.subscribe();
         while inner.standing(self.epoch()) != EpochStatus::Over {
             let until = inner.state.clock().valid_until();
             let left = until.map_or(Duration::ZERO, |until| time_until(inner.now(), until));
-            // A little later than the deadline, never in a hot loop before it.
+            // Sleep until just after the deadline, to avoid a busy loop shortly before it.
             let wait = (left + Duration::from_millis(1)).min(POLL_INTERVAL);
             let _ = tokio::time::timeout(wait, happened.changed()).await;
         }
@@ -528,10 +533,11 @@ impl Lease {
         self.guard.give_up_in_background(Duration::from_millis(budget_ms));
     }
 
-    /// Publishes `value` under this epoch.
+    /// Publishes `value` under this lease's epoch.
     ///
     /// # Errors
-    /// [`LeaseError::Over`] without asking when the lease is over; else what the cluster said.
+    /// [`LeaseError::Over`], without contacting the cluster, if the lease has ended. Otherwise the
+    /// cluster's error.
     pub async fn proclaim(&self, value: &[u8]) -> Result<(), LeaseError> {
         let (election, epoch) = (&self.guard.election, self.epoch());
         if !self.is_held() {
@@ -542,15 +548,15 @@ impl Lease {
         Ok(())
     }
 
-    /// Gives the lease up. It is over here before the cluster hears of it.
+    /// Gives up the lease. It ends locally before the cluster is notified.
     ///
     /// # Errors
-    /// [`CallError`]: the cluster may not know yet. If no node could be reached, the client repeats
-    /// the resignation in the background for as long as the session lives.
+    /// [`CallError`] if the cluster did not confirm. If no coordinator was reachable, the client
+    /// retries in the background for as long as the session is open.
     pub async fn resign(self) -> Result<(), CallError> {
         let Some(work) = self.guard.give_up() else { return Ok(()) };
         let (first, outcome) = oneshot::channel();
-        // In its own task: a caller that stops waiting does not stop the resignation.
+        // Use a separate task, so that the resignation continues if the caller stops waiting.
         tokio::spawn(work.run(first));
         outcome.await.unwrap_or(Ok(()))
     }
@@ -565,7 +571,7 @@ fn is_before(now: ClockReading, until: ClockReading) -> bool {
     now.boottime_us < until.boottime_us && now.raw_us < until.raw_us
 }
 
-/// Time from `now` to `until` on the clock that gets there first.
+/// Returns the time from `now` to `until` on whichever of the two clocks reaches `until` first.
 fn time_until(now: ClockReading, until: ClockReading) -> Duration {
     let boot = until.boottime_us.saturating_sub(now.boottime_us);
     let raw = until.raw_us.saturating_sub(now.raw_us);

@@ -1,17 +1,17 @@
-//! Talking to the cluster: any node will do, a retry never does a thing twice.
+//! The cluster client. It can use any coordinator, and its retries never apply a change twice.
 //!
-//! - A call has a deadline ([`ClientOptions::timeout`]) and tries nodes until then: jittered,
-//!   exponential pauses, or what the node advises; a leader hint is followed at once.
-//! - A *read* may be asked anywhere, again and again.
-//! - A *write* carries a request id (`lane`): every attempt of it the same, so that the cluster
-//!   answers a second attempt with the first one's outcome.
-//! - An *act* without a request id (membership) is tried again only after an answer that says it
-//!   was not done.
+//! - A call tries coordinators until its deadline ([`ClientOptions::timeout`]), with jittered
+//!   exponential backoff or the delay that the coordinator suggests. A leader hint is followed
+//!   immediately.
+//! - A read may be repeated on any coordinator.
+//! - A write has the same request id in every attempt, so that the cluster answers a retry with the
+//!   original outcome.
+//! - A call without a request id, such as a membership change, is retried only if it certainly had
+//!   no effect.
 //!
-//! The CLI uses the same loop at another pace: [`Client::in_turn`].
-//!
-//! Sessions and leases are in [`lease`], watches in [`watch`], an agent's stream is
-//! [`AgentStream`], and what it holds [`SessionLease`].
+//! The CLI uses the same retry loop with different timing (see [`Client::in_turn`]). Sessions and
+//! leases are in [`lease`], and watches in [`watch`]. Agents use [`AgentStream`] and
+//! [`SessionLease`].
 
 mod agent;
 mod audit;
@@ -58,18 +58,19 @@ pub use operations::Wanted;
 pub use session_lease::{Deadline, SessionLease};
 pub use watch::{Seen, Watch};
 
-/// How a client behaves.
+/// Timeouts and connection settings of a client.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOptions {
-    /// Deadline of one call, all attempts together.
+    /// Time limit of one call, including all its attempts.
     pub timeout: Duration,
-    /// Deadline of the first attempt of a read or write; doubled with each that got no answer, so
-    /// that a frozen node costs little and a slow network is still given time.
+    /// Time limit of the first attempt of a read or write. It doubles after each unanswered
+    /// attempt, so that a hung coordinator is abandoned quickly but a slow network still gets
+    /// enough time.
     pub attempt: Duration,
-    /// Nodes to which the keep-alive holds a second connection open, so that a change of node needs
-    /// no dial and no handshake.
+    /// Number of additional coordinators to which the keep-alive task stays connected, so that
+    /// switching needs no new connection or handshake.
     pub spares: usize,
-    /// How to dial.
+    /// Settings of each connection to a coordinator.
     pub channel: ChannelOptions,
 }
 
@@ -84,7 +85,8 @@ impl Default for ClientOptions {
     }
 }
 
-/// A handle on a cluster. Clones share connections, lanes and the keep-alive stream.
+/// A client for a Regent cluster. Clones share connections, idempotency slots and the keep-alive
+/// stream.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
@@ -98,8 +100,8 @@ struct ClientInner {
     clock: Arc<dyn Clock>,
     renewer: OnceLock<SessionRenewer>,
     agent_request_ids: agent::AgentRequestIds,
-    /// A leaf or authority that is replaced while the client runs must reach it without a restart:
-    /// one that cannot dial any more loses its leases.
+    /// Keeps reloading replaced TLS certificates and CAs. A client with outdated certificates could
+    /// not reconnect, and would lose its leases.
     _certificate_reloader: Arc<Watching>,
 }
 
@@ -109,24 +111,23 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// The endpoints are not usable.
+/// The list of coordinator endpoints is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// None was given.
+    /// The list is empty.
     #[error("no endpoint was given; specify at least one coordinator as <host>:<port>")]
     NoEndpoint,
-    /// One of them is no address.
+    /// An endpoint is not a valid address.
     #[error(transparent)]
     Address(#[from] BadAddress),
 }
 
 impl Client {
-    /// A client of the nodes at `endpoints` (`host:port`). Nothing is dialled yet. Certificate
-    /// files that change are read again within seconds, for as long as the client lives. Must be
-    /// called in a tokio runtime.
+    /// Creates a client for the coordinators at `endpoints` (`host:port`), without connecting yet.
+    /// Changed certificate files are reloaded within seconds. Must be called in a tokio runtime.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// [`OpenError`] if the list is empty or contains an invalid address.
     pub fn new(
         endpoints: &[String],
         tls: Arc<Tls>,
@@ -135,10 +136,10 @@ impl Client {
         Self::with_clock(endpoints, tls, options, Arc::new(SystemClock))
     }
 
-    /// The same with another clock for leases; for tests and simulators.
+    /// Creates a client that times its leases with `clock`, for tests and simulators.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// [`OpenError`] if the list is empty or contains an invalid address.
     pub fn with_clock(
         endpoints: &[String],
         tls: Arc<Tls>,
@@ -148,11 +149,12 @@ impl Client {
         Self::open(endpoints, tls, options, clock, None)
     }
 
-    /// The client of an instance's agent. It leaves a node whose packets are lost within a second. The
-    /// kernel tells it so, which costs a node nothing; pings at that pace would double an agent's packets.
+    /// Creates the client for an instance's agent, which abandons a coordinator within a second if
+    /// packets to it are lost. The kernel detects the loss at no cost to the coordinator, whereas
+    /// pings at that rate would double the agent's traffic.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// [`OpenError`] if the list is empty or contains an invalid address.
     pub fn of_agent(endpoints: &[String], tls: Arc<Tls>) -> Result<Self, OpenError> {
         let clock = Arc::new(SystemClock);
         let mut options = ClientOptions::default();
@@ -183,40 +185,41 @@ impl Client {
         Ok(Self { inner: Arc::new(inner), options, retry_mode: RetryMode::Brisk })
     }
 
-    /// The same client with another deadline.
+    /// Returns a clone of this client with a different time limit per call.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         let options = ClientOptions { timeout, ..self.options };
         Self { options, ..self.clone() }
     }
 
-    /// The client of a command. It asks the endpoints in their order, and pauses only after a whole
-    /// round. An attempt gets all the remaining time, so an RPC that takes long is not cut and
-    /// repeated. Each RPC is a call of its own, to which the node applies its default deadline.
+    /// Configures the client for CLI commands: it tries the endpoints in order, and backs off only
+    /// after a full round. Each attempt gets all the remaining time, so that a slow RPC is not
+    /// aborted and repeated. RPCs are not multiplexed, and use the coordinator's default deadline.
     #[must_use]
     pub fn in_turn(self) -> Self {
         self.prefer(&self.endpoints()[0]);
         Self { retry_mode: RetryMode::InTurn, ..self }
     }
 
-    /// Begins the next call at this endpoint, if it is a known one.
+    /// Makes the next call start at `endpoint`, if that is a known endpoint.
     pub fn prefer(&self, endpoint: &str) {
         if self.endpoints().iter().any(|known| known == endpoint) {
             self.inner.nodes.switch_to(endpoint);
         }
     }
 
-    /// Begins the next call at another node than the last one.
+    /// Makes the next call start at a different coordinator than the last one.
     pub fn prefer_next(&self) {
         self.inner.nodes.advance_past(self.inner.nodes.current().0);
     }
 
-    /// Addresses of the nodes known by now: those given, and those that hints named.
+    /// Returns the addresses of all known coordinators: the configured ones, and those learned from
+    /// leader hints.
     pub fn endpoints(&self) -> Vec<String> {
         self.inner.nodes.addresses()
     }
 
-    /// The channel to each node known by now, for questions to a certain one.
+    /// Returns the address and channel of each known coordinator, for requests to a specific one.
     pub fn channels(&self) -> Vec<(String, Channel)> {
         self.inner.nodes.channels()
     }
@@ -229,47 +232,47 @@ impl Client {
     }
 }
 
-/// A call that was not answered with success.
+/// The error of a call that failed after all its attempts.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", self.text())]
 pub struct CallError {
-    /// The last answer.
+    /// The gRPC status of the failed attempt.
     pub status: Status,
-    /// Its details, if a node of this cluster gave it.
+    /// The structured details of the error, if a coordinator sent any.
     pub refused: Option<Refused>,
-    /// The node that gave it.
+    /// The address of the coordinator that the failed attempt went to.
     pub endpoint: String,
-    /// Attempts made.
+    /// Number of attempts that were made.
     pub attempts: u32,
 }
 
-/// What a failed call means.
+/// The category of a failed call, which tells the caller how to react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallErrorKind {
-    /// A rule says no; unchanged it will say so again.
+    /// A precondition is not met, so the same request would be refused again.
     Refused,
-    /// The right or the identity is missing.
+    /// The caller is not authenticated, or lacks the permission.
     NotAllowed,
-    /// Compare-and-set lost: read again.
+    /// A compare-and-set failed. Read the current value before retrying.
     Conflict,
-    /// There is no such thing.
+    /// The requested object does not exist.
     NotFound,
-    /// The request is wrong.
+    /// The request is malformed.
     Invalid,
-    /// A bound is reached.
+    /// A quota has been reached.
     Quota,
-    /// A watch must begin with a snapshot again.
+    /// The watch cannot resume, and must start again with a snapshot.
     Compacted,
-    /// The call had no effect: no node could be reached, or there is no leader.
+    /// The call had no effect, because no coordinator was reachable or there is no leader.
     Unreachable,
-    /// It may have been done, or may yet be.
+    /// The call may have taken effect, or may still do so.
     OutcomeUnknown,
-    /// A defect.
+    /// An unexpected error, which indicates a bug.
     Internal,
 }
 
 impl CallError {
-    /// What it means.
+    /// Returns the category of this error.
     pub fn kind(&self) -> CallErrorKind {
         let rule = self.refused.as_ref().map(|refused| refused.rule.as_str());
         match self.status.code() {
@@ -291,7 +294,7 @@ impl CallError {
         }
     }
 
-    /// Whether the same call may be answered a little later: it was not a refusal.
+    /// True if the same call may succeed later, because it was not refused.
     pub fn is_transient(&self) -> bool {
         matches!(self.kind(), CallErrorKind::Unreachable | CallErrorKind::OutcomeUnknown)
     }

@@ -1,4 +1,5 @@
-//! Roles and operations: what people see of them, and what they ask for.
+//! Client methods with which operators inspect roles and operations, request switchovers and other
+//! changes, and answer approval requests.
 
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::MaintenanceKind;
@@ -15,22 +16,21 @@ fn name_or_empty<T: ToString>(name: Option<&T>) -> String {
     name.map(ToString::to_string).unwrap_or_default()
 }
 
-/// A change of the primary, as an operator asks for it.
+/// An operator's request to change the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Of which service.
     pub service: ServiceName,
     /// The instance that becomes the primary; `None`: the best candidate.
     pub to: Option<InstanceName>,
-    /// Why, for the audit chain.
+    /// The operator's reason, which is recorded in the audit log.
     pub reason: String,
-    /// The epoch that the caller has seen. The call is refused when another one is in force;
-    /// `None`: any.
+    /// The epoch that the caller last saw. The call is refused if the current epoch differs. `None`
+    /// skips this check.
     pub seen: Option<Epoch>,
 }
 
 impl Client {
-    /// Changes the primary in order: the old one stops and resigns first.
+    /// Starts a planned switchover, in which the old primary stops and resigns first.
     ///
     /// # Errors
     /// [`CallError`].
@@ -41,7 +41,8 @@ impl Client {
         self.switchover_to_region(requested, "").await
     }
 
-    /// The same, to the best instance of a region. Nodes below feature level 10 ignore the region.
+    /// Starts a switchover to the best instance in `region`. Coordinators below feature level 10
+    /// ignore the region.
     ///
     /// # Errors
     /// [`CallError`].
@@ -62,7 +63,7 @@ impl Client {
         self.write(method::SWITCHOVER, message).await
     }
 
-    /// Changes the primary because the old one is gone.
+    /// Starts a failover to replace a primary that has failed.
     ///
     /// # Errors
     /// [`CallError`].
@@ -118,7 +119,8 @@ impl Client {
         self.write(method::ABORT_CUTOVER, message).await
     }
 
-    /// Begins the takeover from an outside primary. With `prepare` it only opens the approval request.
+    /// Begins the takeover from an external primary that Regent does not manage. With `prepare`, it
+    /// only opens the approval request.
     ///
     /// # Errors
     /// [`CallError`].
@@ -133,7 +135,8 @@ impl Client {
         self.write(method::TAKE_OVER_SOURCE, message).await
     }
 
-    /// Gives up the role change that is open; with `operation` only if it is that one.
+    /// Aborts the role change in progress. If `operation` is set, it must be the id of that role
+    /// change.
     ///
     /// # Errors
     /// [`CallError`].
@@ -152,7 +155,8 @@ impl Client {
         self.write(method::ABORT_OPERATION, message).await
     }
 
-    /// Restarts, reloads or copies instances of a service; none: all of them.
+    /// Starts a restart, reload or reinit of the given instances, or of all instances if the list
+    /// is empty.
     ///
     /// # Errors
     /// [`CallError`].
@@ -177,7 +181,7 @@ impl Client {
         self.write(method::BEGIN_WORK, message).await
     }
 
-    /// Gives work up.
+    /// Aborts the restart, reload or reinit with the id `work`.
     ///
     /// # Errors
     /// [`CallError`].
@@ -196,8 +200,8 @@ impl Client {
         self.write(method::END_WORK, message).await
     }
 
-    /// All operations of a service, or of all services: by service, the oldest first; page after
-    /// page. The stamp is the first page's.
+    /// Returns all operations of one service or of all services, sorted by service and then oldest
+    /// first. It fetches every page, and the response has the stamp of the first page.
     ///
     /// # Errors
     /// [`CallError`].
@@ -211,7 +215,7 @@ impl Client {
         self.list(method::LIST_OPERATIONS, request).await
     }
 
-    /// One operation; `None`: the newest of the service.
+    /// Returns one operation of a service, or the newest one if `operation` is `None`.
     ///
     /// # Errors
     /// [`CallError`].
@@ -230,11 +234,12 @@ impl Client {
         self.read(method::SHOW_OPERATION, &request).await
     }
 
-    /// A service's role and newest operation, now and each time one of them changes. Every message
-    /// is the whole of it, so after a break the caller just watches again.
+    /// Streams a service's role and newest operation, first their current state and then on every
+    /// change. Each message is complete, so after a disconnection the caller simply watches again.
     ///
     /// # Errors
-    /// [`CallError`] when no node begins; later the stream's own status.
+    /// [`CallError`] if no coordinator opens the stream. Later errors arrive as the stream's
+    /// status.
     pub async fn watch_operations(
         &self,
         service: &ServiceName,
@@ -245,7 +250,8 @@ impl Client {
         self.retry(Safety::Read, open).await
     }
 
-    /// The roles of all services, or of one: page after page. The stamp is the first page's.
+    /// Returns the roles of one service or of all services. It fetches every page, and the response
+    /// has the stamp of the first page.
     ///
     /// # Errors
     /// [`CallError`].
@@ -259,7 +265,8 @@ impl Client {
         self.list(method::LIST_ROLES, request).await
     }
 
-    /// What the leader knows of a service, what it would do, and why not.
+    /// Returns the Raft leader's view of a service, the action that it would take, and anything
+    /// that blocks the action.
     ///
     /// # Errors
     /// [`CallError`].
@@ -268,7 +275,7 @@ impl Client {
         self.read(method::EXPLAIN, &request).await
     }
 
-    /// Keeps Regent's hands off a service.
+    /// Pauses Regent's automatic management of a service.
     ///
     /// # Errors
     /// [`CallError`].
@@ -282,7 +289,7 @@ impl Client {
         self.write(method::PAUSE, message).await
     }
 
-    /// The freezes, times of maintenance and schedules that the nodes keep.
+    /// Lists the cluster's freeze windows, maintenance windows and schedules.
     ///
     /// # Errors
     /// [`CallError`].
@@ -294,7 +301,7 @@ impl Client {
         self.call(Safety::Read, method::LIST_WINDOWS, &request).await
     }
 
-    /// Adds one of them.
+    /// Adds a freeze window, maintenance window or schedule.
     ///
     /// # Errors
     /// [`CallError`].
@@ -303,7 +310,7 @@ impl Client {
             .await
     }
 
-    /// Ends one of them.
+    /// Removes a freeze window, maintenance window or schedule.
     ///
     /// # Errors
     /// [`CallError`].
@@ -331,7 +338,8 @@ impl Client {
         self.write(method::RESUME, message).await
     }
 
-    /// Operations that ask people, of a service or of all; with `all` those that were answered, too.
+    /// Lists the operations that wait for approval, for one service or for all. With `all`, it
+    /// includes requests that were already answered.
     ///
     /// # Errors
     /// [`CallError`].
@@ -346,7 +354,7 @@ impl Client {
         self.read(method::LIST_APPROVALS, &request).await
     }
 
-    /// Answers an approval.
+    /// Grants or denies an approval request.
     ///
     /// # Errors
     /// [`CallError`].

@@ -1,13 +1,15 @@
-//! Renews all sessions of a client over one stream, and changes to another node when the node falls
-//! silent.
+//! Renews all sessions of a client over one stream, and switches to another coordinator when the
+//! current one stops responding.
 //!
 //! ```text
-//! sessions ─due─► one message ─► current node ──committed answers──► holder clocks
-//!                                spare node(s): stream open, nothing sent (no dial on a change)
+//! sessions ─due─► one message ─► current coordinator ──committed responses──► holder clocks
+//!                                spare coordinators: stream open, so a switch needs no new connection
 //! ```
-//! If this task is late or dead, no lease is held for too long: the holder clocks (C1) count from
-//! transmissions, and the code that acts asks them itself.
-//! Only *committed* answers are signs of life: a node that is cut off may answer "send again" for ever.
+//!
+//! A late or dead task cannot prolong a lease: under the early holder expiry rule (C1), a lease
+//! counts from when its renewal was sent, and the holder checks the clock itself. Only *committed*
+//! responses show that a coordinator works, because a partitioned one may reply "send again"
+//! forever.
 
 mod streams;
 
@@ -39,22 +41,26 @@ use crate::convert::election::{renewal_response_from_proto, renewal_to_proto};
 use crate::limits::MAX_RENEWALS_PER_MESSAGE;
 use crate::pb::v1;
 
-/// Longest silence before the next node is tried (protocol.md C6, `session_silent_timeout`).
+/// Longest wait for a response before the next coordinator is tried. This is
+/// `session_silent_timeout` in the lease timing budget (C6).
 const MAX_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Q8: the same for a resting agent whose lapse proves nothing, once the nodes have proved slow.
+/// Response timeout while the coordinators are slow, for an idle agent whose lease expiry cannot
+/// count as a fencing proof. See the coordinator overload protection rule (Q8).
 const OVERLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// The nodes count as slow for so long after a late answer.
+/// How long the coordinators count as slow after a late response.
 const SLOW_FOR: Duration = Duration::from_secs(10);
-/// Sessions due within this are renewed together.
+/// Sessions that are due within this time are renewed in one batch.
 const BATCH_WINDOW: Micros = Micros::from_ms(2);
-/// The keeper looks at its sessions at least this often: tokio's timers stop in a suspend.
+/// The task checks its sessions at least this often, because tokio's timers stop while the machine
+/// is suspended.
 const POLL_INTERVAL: Duration = Duration::from_millis(350);
-/// The same at rest: after the next renewal, so that this timer never wakes a resting agent.
+/// Poll interval for an idle agent. It is longer than the renewal interval, so that this timer
+/// never wakes the agent.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_micros(2 * STANDBY_IDLE_INTERVAL.0);
-/// Renewals return to the node of the agent's stream this long after they have left a node. By then the
-/// stream has left a node that is of no use.
+/// After a switch, renewals wait this long before they return to the coordinator of the agent's
+/// stream. By then the stream has also left an unusable coordinator.
 const RETURN_DELAY: Duration = Duration::from_secs(5);
-/// Messages waiting for a stream. A full queue is a dead stream.
+/// Capacity of a stream's message queue. A full queue means that the stream is dead.
 const QUEUE_CAPACITY: usize = 256;
 
 enum RenewerCommand {
@@ -62,15 +68,15 @@ enum RenewerCommand {
     /// Renew this session sooner than planned.
     Hurry(SessionId),
     Forget(SessionId),
-    /// Put a message on the agent's stream, and hurry this session.
+    /// Send a message on the agent's stream, and reschedule the renewal of the given session.
     Say(mpsc::OwnedPermit<v1::AgentMessage>, Box<v1::AgentMessage>, Option<SessionId>),
 }
 
-/// Handle on the task; ends it when dropped.
+/// Handle on the task that renews sessions. Dropping it aborts the task.
 pub(super) struct SessionRenewer {
     commands: mpsc::UnboundedSender<RenewerCommand>,
     task: JoinHandle<()>,
-    /// The session whose renewal goes with the agent's next message.
+    /// The session whose renewal is sent together with the agent's next message.
     piggyback_session: parking_lot::Mutex<Option<SessionId>>,
 }
 
@@ -90,13 +96,14 @@ impl SessionRenewer {
         let _ = self.commands.send(RenewerCommand::Hurry(session));
     }
 
-    /// Hurries the session with the agent's next message. Without one, it is renewed as planned.
+    /// Renews the session together with the agent's next message. If no message follows, the
+    /// session is renewed on schedule.
     pub fn renew_with_next_message(&self, session: SessionId) {
         *self.piggyback_session.lock() = Some(session);
     }
 
-    /// Sends a message of the agent. The keeper's task hands it to the connection in the same turn as the
-    /// renewal, so that one write takes both. From two threads they would race.
+    /// Sends an agent message through the renewal task, so that the message and the renewal go out
+    /// in a single write. Sent from two threads, they would race.
     pub fn send_agent_message(
         &self,
         place: mpsc::OwnedPermit<v1::AgentMessage>,
@@ -122,14 +129,15 @@ impl Drop for SessionRenewer {
 
 struct ScheduledSession {
     state: Arc<SharedSessionState>,
-    /// The time its valid heap entry names; others of it are left-overs.
+    /// Due time of this session's current entry in the schedule. Entries with any other time are
+    /// stale.
     planned_us: u64,
-    /// The newest number sent has no committed answer yet.
+    /// True if the newest renewal has no committed response yet.
     waiting: bool,
     ttl_ms: u64,
 }
 
-/// A stream to one node.
+/// A renewal stream to one coordinator.
 struct RenewalStream {
     address: String,
     id: u64,
@@ -144,7 +152,7 @@ impl Drop for RenewalStream {
     }
 }
 
-/// What a stream's reader reports.
+/// An event from the task that reads a renewal stream.
 enum RenewalStreamEvent {
     Answers(u64, v1::KeepAliveResponse),
     Closed(u64, Option<Status>),
@@ -153,30 +161,31 @@ enum RenewalStreamEvent {
 struct RenewalTask {
     nodes: Arc<CoordinatorList>,
     clock: Arc<dyn Clock>,
-    /// C9: whether that clock is to be trusted.
+    /// Compares the local clock with the coordinators' clocks, for the clock skew rule (C9).
     clocks: ClockSkewMonitor,
     spares: usize,
     sessions: HashMap<SessionId, ScheduledSession>,
-    /// How many sessions have which ttl: the shortest one says how long silence may last.
+    /// Number of sessions for each TTL. The shortest TTL determines the response timeout.
     ttls: BTreeMap<u64, usize>,
     schedule: BinaryHeap<Reverse<(u64, SessionId)>>,
-    /// The first is in use, the others are spares.
+    /// Open streams. The first is in use, and the others are spares.
     streams: Vec<RenewalStream>,
-    /// Streams that were left as silent. Their answers still count: overloaded nodes answer each renewal
-    /// late, and a client that only listened to its newest stream would lose its lease and add to the load.
+    /// Streams that were abandoned after a timeout, but whose responses still count. Overloaded
+    /// coordinators answer every renewal late, so a client that read only its newest stream would
+    /// lose its lease and add to the load.
     timed_out_streams: Vec<RenewalStream>,
-    /// Addresses not to be tried before then.
+    /// For each failed address, the earliest time at which it may be tried again.
     retry_after: HashMap<String, Instant>,
     last_stream_id: u64,
-    /// The place in the nodes' list where the stream in use goes.
+    /// Index, in the list of coordinators, of the one that receives renewals.
     coordinator_index: usize,
-    /// Set while something was sent and nothing committed came back since.
+    /// When the wait for a committed response times out. `None` if no response is outstanding.
     response_deadline: Option<Instant>,
-    /// Changes of node since the last committed answer.
+    /// Number of coordinator switches since the last committed response.
     switch_count: u32,
-    /// Renewals stay at their node until then.
+    /// Until this time, renewals do not return to the coordinator of the agent's stream.
     stays_until: Instant,
-    /// When a stream that was left as silent has answered after all.
+    /// When a timed-out stream last delivered a response after all.
     answered_late: Option<Instant>,
     events: mpsc::Sender<RenewalStreamEvent>,
     inbox: mpsc::Receiver<RenewalStreamEvent>,
@@ -220,7 +229,8 @@ impl RenewalTask {
                 order = orders.recv() => match order {
                     Some(order) => {
                         self.handle_command(order);
-                        // Many sessions are opened at once by some clients: one look for all.
+                        // Some clients open many sessions at once, so handle all queued commands in
+                        // one iteration.
                         while let Ok(order) = orders.try_recv() {
                             self.handle_command(order);
                         }
@@ -266,7 +276,7 @@ impl RenewalTask {
         }
     }
 
-    /// Puts a session's next renewal into the plan; a session that is over is let go.
+    /// Schedules the next renewal of a session, or removes the session if it has ended.
     fn schedule_renewal(&mut self, session: SessionId) {
         let Some(entry) = self.sessions.get_mut(&session) else { return };
         let due = entry.state.clock().next_renewal_at();
@@ -301,7 +311,7 @@ impl RenewalTask {
         let mut batch = Vec::new();
         while let Some(Reverse((at, session))) = self.schedule.peek().copied() {
             let is_valid = self.sessions.get(&session).is_some_and(|entry| entry.planned_us == at);
-            // A left-over goes before its time, or it would wake this task for nothing.
+            // Discard a stale entry even before it is due, or it would wake this task needlessly.
             if is_valid && at > limit {
                 break;
             }
@@ -314,12 +324,13 @@ impl RenewalTask {
         batch
     }
 
-    /// A new renewal of a session. `now` was read before: nothing of it can have left yet (C1).
+    /// Builds the next renewal of a session. `now` was read before the renewal can be sent, as the
+    /// early holder expiry rule (C1) requires.
     fn build_renewal(&mut self, session: SessionId, now: ClockReading) -> Option<v1::Renewal> {
         let entry = self.sessions.get_mut(&session)?;
         let mut clock = entry.state.clock();
         clock.next_renewal_at()?;
-        // A repetition has waited already.
+        // A repeated renewal has already waited, so the coordinator must not delay it.
         let may_wait = clock.is_idle_polling() && !entry.waiting;
         entry.waiting = true;
         let renewal = clock.next_renewal(now);
@@ -327,8 +338,8 @@ impl RenewalTask {
         Some(v1::Renewal { may_wait, ..renewal_to_proto(&RenewalWithReport { renewal, report }) })
     }
 
-    /// Sends renewals to the node in use. In a `round` each node is asked for its clock, and the first
-    /// message of the renewals carries that question.
+    /// Sends renewals to the coordinator in use. If `round` is set, it also requests the clock of
+    /// every connected coordinator, and the first batch of renewals carries that request.
     fn send(&mut self, batch: Vec<v1::Renewal>, round: Option<u64>) {
         if batch.is_empty() && round.is_none() {
             return;
@@ -347,7 +358,8 @@ impl RenewalTask {
         for renewals in parts {
             let message = v1::KeepAliveRequest { renewals, probe: 0 };
             if self.streams.first().is_none_or(|slot| slot.tx.try_send(message).is_err()) {
-                // The silence that follows changes the node, and what was not sent is sent again.
+                // The resulting timeout switches the coordinator, and the unsent renewals are then
+                // sent again.
                 break;
             }
         }
@@ -359,8 +371,9 @@ impl RenewalTask {
         self.response_deadline.get_or_insert_with(|| Instant::now() + silent);
     }
 
-    /// `min(300 ms, ttl/8)` of the shortest session, longer after a whole round of the nodes in
-    /// vain: the cluster may be slow, and then changing nodes only adds to its load.
+    /// Returns the response timeout: `min(300 ms, ttl/8)` for the shortest TTL. It grows after all
+    /// coordinators have been tried without success, because switching only adds load to a slow
+    /// cluster.
     fn response_timeout(&self) -> Duration {
         let is_slow =
             self.switch_count > 1 || self.answered_late.is_some_and(|at| at.elapsed() < SLOW_FOR);
@@ -382,7 +395,8 @@ impl RenewalTask {
                 if let Some(slot) = self.streams.iter_mut().find(|slot| slot.id == id) {
                     slot.has_answered = true;
                 }
-                // First: what is answered must not extend what the clock cannot be trusted with.
+                // Check the clock first, so that these responses cannot extend a lease on an
+                // untrustworthy clock.
                 if let Some(reported) = &answers.clock {
                     self.clocks.record_probe_reply(id, reported, now);
                     self.end_sessions_before(reported.incarnation);
@@ -458,7 +472,8 @@ impl RenewalTask {
         }
     }
 
-    /// The number of a round of C9, if one is due.
+    /// Starts a round of clock comparisons for the clock skew rule (C9) if one is due, and returns
+    /// its number.
     fn begin_clock_round(&mut self, is_sending_renewals: bool) -> Option<u64> {
         let ttl_ms = self.ttls.keys().next().copied()?;
         let only = self.only_session().map(|kept| (kept.clock().renewal_rate(), kept.grant().0));
@@ -494,7 +509,8 @@ impl RenewalTask {
         }
     }
 
-    /// A node of this incarnation answered: sessions of earlier ones were not taken over.
+    /// Ends all sessions from cluster incarnations before `incarnation`, because sessions do not
+    /// survive a restore.
     fn end_sessions_before(&mut self, incarnation: u64) {
         self.end_sessions(VoidReason::IncarnationChanged, |clock| {
             clock.session().incarnation < incarnation
@@ -517,7 +533,8 @@ impl RenewalTask {
         }
     }
 
-    /// Leaves the node in use and sends everything unanswered to the next one, under new numbers.
+    /// Switches to the next coordinator, and repeats all unanswered renewals there under new
+    /// numbers.
     fn switch_coordinator(&mut self, why: &str, may_answer: bool) {
         self.response_deadline = None;
         self.switch_count = self.switch_count.saturating_add(1);
@@ -530,7 +547,8 @@ impl RenewalTask {
             );
             self.nodes.mark_suspect(&self.streams[0].address);
             let left = self.remove_stream(0);
-            // The oldest stream to a node has the renewal that is answered first.
+            // Keep the oldest stream to each coordinator, because its renewal will be answered
+            // first.
             if may_answer && self.timed_out_streams.iter().all(|slot| slot.address != left.address)
             {
                 self.timed_out_streams.push(left);
@@ -538,7 +556,8 @@ impl RenewalTask {
         }
         self.coordinator_index += 1;
         if let Some(until) = self.earliest_retry() {
-            // Each refuses at once: another try at once would only be the next of thousands.
+            // Every coordinator has just failed. Wait, because immediate retries would become a
+            // busy loop.
             self.response_deadline = Some(until);
             return;
         }
@@ -569,7 +588,7 @@ impl RenewalTask {
     }
 }
 
-/// The renewal that an answer says is in the log.
+/// Returns the number of the renewal that `answer` shows to be in the Raft log.
 const fn committed_number(answer: RenewalReply) -> Option<RenewalNumber> {
     match answer {
         RenewalReply::Outcome(RenewalOutcome::Extended { number, .. }) => Some(number),

@@ -1,9 +1,8 @@
-//! Telling the cluster that a place was given up.
+//! Notifies the cluster that a session has withdrawn from an election.
 //!
-//! The session may live on while the client cannot reach the leader with a resignation: renewals go
-//! another way and are more patient. The election then has a holder that does not act, and no other
-//! session can win it until the cluster hears of the resignation. So the client repeats it for as
-//! long as it makes a difference.
+//! A resignation can fail while the session stays alive, because renewals use a different path and
+//! retry for longer. The election would then have an inactive holder, and no other session could
+//! win it. The client therefore retries the resignation for as long as it matters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,29 +14,30 @@ use super::candidacy::Candidacy;
 use super::session_state::SharedSessionState;
 use super::{CallError, Client};
 
-/// Pause between two attempts. Each has its own deadline and has paused within it.
+/// Pause between attempts. Each attempt also has its own deadline and internal retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A place of a session that was given up.
+/// A session's withdrawal from an election, which still has to be sent to the cluster.
 pub(super) struct Resignation {
     pub client: Client,
-    /// Void once the session is over, closed or dropped: it is not kept alive by this.
+    /// Shows whether the session has ended. This reference does not keep the session open.
     pub session_state: Arc<SharedSessionState>,
     pub session: SessionId,
     pub nonce: Nonce,
     pub election: ElectionName,
-    /// The epoch it led under; `None`: it waited in the queue.
+    /// The epoch of the lease, or `None` if the session was only queued.
     pub epoch: Option<Epoch>,
     pub candidacy: Arc<Candidacy>,
-    /// Of the seat when it was freed.
+    /// The candidacy's generation at the time it was released.
     pub generation: u64,
 }
 
 impl Resignation {
-    /// Tells the cluster until it knows. What came of the first attempt goes to `first`.
+    /// Sends the resignation, and retries after transient errors. The outcome of the first attempt
+    /// goes to `first`.
     pub async fn run(self, first: oneshot::Sender<Result<(), CallError>>) {
         let mut outcome = self.send_once().await;
-        // If the place was dropped, no task waits for the outcome.
+        // If the lease or campaign was dropped, no task waits for the outcome.
         let _ = first.send(outcome.clone());
         while let Err(error) = outcome {
             tracing::debug!(
@@ -54,7 +54,8 @@ impl Resignation {
         }
     }
 
-    /// One attempt. The lane is free between two of them: a new campaign need not wait.
+    /// Makes one attempt. The idempotency slot is unlocked between attempts, so that a new campaign
+    /// need not wait.
     async fn send_once(&self) -> Result<(), CallError> {
         let mut slot = self.candidacy.idempotency_slot.lock().await;
         if !self.is_still_needed() {
@@ -66,8 +67,8 @@ impl Resignation {
         outcome.map(|_| ())
     }
 
-    /// Whether the cluster must still be told. A new campaign of this session decides about the
-    /// seat itself, and the end of the session frees it.
+    /// True if the resignation must still be sent. A new campaign of this session supersedes it,
+    /// and so does the end of the session.
     fn is_still_needed(&self) -> bool {
         self.candidacy.generation() == self.generation && !self.session_state.is_gone()
     }

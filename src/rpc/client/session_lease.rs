@@ -1,9 +1,9 @@
-//! What an agent must know of its session's holder clock (C1, C5, C8, C9). An agent holds a
-//! service's role and no election. It holds the role under a *mark*: the revision that bound its
-//! session to the epoch.
+//! An agent's view of the lease on its session. An agent holds a service's role instead of an
+//! election, and identifies the role by a *mark*: the revision that bound its session to the epoch.
 //!
-//! Each answer is read from the holder clock at the instant of the question. So it is right even if
-//! no task is alive.
+//! Every method reads the session's `HolderClock` when it is called, so the result is correct even
+//! if no background task is running. That clock applies the early holder expiry (C1), stale renewal
+//! (C5), grant confirmation (C8) and clock skew (C9) rules.
 
 use std::sync::atomic::Ordering;
 
@@ -17,47 +17,49 @@ use tokio::sync::watch;
 
 use super::lease::Session;
 
-/// A handle on what one session holds. Keeps the session open.
+/// A handle on the lease of one session. The session stays open while the handle exists.
 #[derive(Clone, Debug)]
 pub struct SessionLease {
     session: Session,
 }
 
-/// Until when a session may act, and which acknowledged renewal says so: what goes to the fencer
-/// (C1). Both clocks are absolute, of this boot of this machine.
+/// The lease deadline that the agent passes to the fencer under the early holder expiry rule (C1),
+/// with the renewal that established it. Both clock values are absolute and valid only for the
+/// current boot of this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
-    /// Acting must have ended by then; the fence budget is subtracted already.
+    /// The time by which the holder must stop acting. The time needed for fencing is already
+    /// subtracted.
     pub until: ClockReading,
-    /// The renewal whose acknowledgement it counts from.
+    /// The acknowledged renewal from which the deadline was computed.
     pub number: RenewalNumber,
 }
 
 impl Session {
-    /// What a holder of something other than an election needs.
+    /// Returns a lease handle for a client that holds a service's role instead of an election.
     pub fn hold(&self) -> SessionLease {
         SessionLease { session: self.clone() }
     }
 }
 
 impl SessionLease {
-    /// The session's id.
     pub fn id(&self) -> SessionId {
         self.session.id()
     }
 
-    /// The nonce it was opened with, and is renewed under.
+    /// Returns the nonce with which the session was opened and is renewed.
     pub fn nonce(&self) -> Nonce {
         self.session.shared_state().clock().session().nonce
     }
 
-    /// The incarnation it belongs to.
+    /// Returns the cluster incarnation in which the session was opened.
     pub fn incarnation(&self) -> u64 {
         self.session.shared_state().clock().session().incarnation
     }
 
-    /// Names this grant in renewals from now on, and renews soon: the right begins with the
-    /// acknowledgement of a renewal that named it (C8).
+    /// Includes the grant `mark` in all further renewals, and schedules a renewal soon. Under the
+    /// grant confirmation rule (C8), the lease becomes valid only when such a renewal is
+    /// acknowledged.
     pub fn granted(&self, mark: Revision) {
         let kept = self.session.shared_state();
         {
@@ -68,12 +70,12 @@ impl SessionLease {
         self.session.renew_soon();
     }
 
-    /// What may be said of `mark` now. The clocks are read here.
+    /// Returns whether the lease under `mark` is currently held, unconfirmed or over.
     pub fn standing(&self, mark: Revision) -> EpochStatus {
         let mut clock = self.session.shared_state().clock();
         let epoch = Epoch { incarnation: clock.session().incarnation, revision: mark };
-        // The clocks are read while the lock is held. So no later reading can have been judged
-        // before.
+        // Read the time while holding the lock, so that no other thread can have evaluated a later
+        // time first.
         clock.epoch_status(self.session.now(), epoch)
     }
 
@@ -82,8 +84,8 @@ impl SessionLease {
         self.standing(mark) == EpochStatus::Held
     }
 
-    /// This mark is not held from here on, whatever is renewed. To be called before a resignation
-    /// is sent.
+    /// Permanently gives up the lease under `mark`, regardless of later renewals. Call this before
+    /// sending a resignation.
     pub fn give_up(&self, mark: Revision) {
         let kept = self.session.shared_state();
         {
@@ -94,12 +96,12 @@ impl SessionLease {
         kept.notify_subscribers();
     }
 
-    /// As [`Session::abandon`].
+    /// Stops renewing the session without closing it. See [`Session::abandon`].
     pub fn abandon(&self) {
         self.session.abandon();
     }
 
-    /// Renews at this pace from now on.
+    /// Changes how often the session is renewed.
     pub fn set_renewal_rate(&self, rate: RenewalRate) {
         let changed = self.session.shared_state().clock().set_renewal_rate(rate);
         if changed {
@@ -107,7 +109,8 @@ impl SessionLease {
         }
     }
 
-    /// The agent is about to report. A renewal that is nearly due leaves with that report.
+    /// Called just before the agent sends a report, so that a renewal that is almost due is sent
+    /// together with the report.
     pub fn piggyback_renewal(&self) {
         let goes = self.session.shared_state().clock().piggyback_renewal(self.session.now());
         if goes {
@@ -115,34 +118,39 @@ impl SessionLease {
         }
     }
 
-    /// Until when the session could act by a renewal that is sent at `now`.
+    /// Returns the deadline that the session would have if a renewal sent at `now` were
+    /// acknowledged.
     pub fn deadline_if_renewed(&self, now: ClockReading) -> ClockReading {
         self.session.shared_state().clock().valid_until_if_renewed(now)
     }
 
-    /// Until when the session may act if nothing more is heard; `None`: not at all. Whether a mark
-    /// is confirmed is [`SessionLease::standing`]'s to say.
+    /// Returns the time until which the session may act without a further renewal, or `None` if it
+    /// may not act at all. Use [`SessionLease::standing`] to check whether a particular grant is
+    /// confirmed.
     pub fn deadline(&self) -> Option<Deadline> {
         let kept = self.session.shared_state();
         let clock = kept.clock();
         let until = clock.valid_until()?;
-        // Written with the clock locked: it is of the same acknowledgement.
+        // This number is written while the clock is locked, so it belongs to the same
+        // acknowledgement as `until`.
         let number = RenewalNumber(kept.extending_renewal.load(Ordering::Acquire));
         Some(Deadline { until, number })
     }
 
-    /// Renewals say this from now on, beside their number (C4); when each is sent is filled in.
+    /// Attaches `report` to all further renewals, next to the renewal number that the logged lease
+    /// expiry rule (C4) uses. Each renewal fills in its own send time.
     pub fn set_report(&self, report: Option<HolderReport>) {
         self.session.shared_state().reports().set_next_report(report);
     }
 
-    /// What the newest renewal said that is known to be in the log: nothing older comes after it.
+    /// Returns the report of the newest renewal that is known to be in the Raft log. No older
+    /// report can be committed after it.
     pub fn last_committed(&self) -> Option<HolderReport> {
         self.session.shared_state().reports().last_committed()
     }
 
-    /// Tells `hold` of the renewal by which the lease is held, and what the renewals since have promised
-    /// (K5).
+    /// Updates the failsafe state `hold` with the send time of the last acknowledged renewal and
+    /// the promises made by later renewals. The failsafe time limit rule (K5) needs both.
     pub fn update_failsafe(&self, hold: &mut FailsafeLimitTracker) {
         let kept = self.session.shared_state();
         let clock = kept.clock();
@@ -151,7 +159,7 @@ impl SessionLease {
         }
     }
 
-    /// The session as the agent's loop needs it, read under one lock.
+    /// Returns a consistent snapshot of the session for the agent's main loop.
     pub fn facts(&self, mark: Revision) -> SessionFacts {
         let kept = self.session.shared_state();
         let mut clock = kept.clock();
@@ -159,18 +167,20 @@ impl SessionLease {
         SessionFacts::read(&mut clock, &kept.reports(), extended, mark, self.session.now())
     }
 
-    /// The highest grant that an acknowledgement has named; 0: none.
+    /// Returns the highest grant that a renewal acknowledgement has reported, or 0 if there is
+    /// none.
     pub fn grant(&self) -> Revision {
         self.session.shared_state().grant()
     }
 
-    /// Why the session is over, if it is.
+    /// Returns why the session has ended, or `None` if it is still open.
     pub fn over(&self) -> Option<VoidReason> {
         self.session.over()
     }
 
-    /// Changes whenever something happened: an extension, a grant, a confirmation, an end. A hint to
-    /// look again; a deadline that passes announces nothing.
+    /// Returns a channel that changes when the lease is extended, granted, confirmed or ended. It
+    /// is only a hint to check the lease again, because a deadline that passes sends no
+    /// notification.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.session.shared_state().subscribe()
     }

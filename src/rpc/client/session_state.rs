@@ -1,4 +1,4 @@
-//! What the handles of a session share with the task that renews it.
+//! The state that a session's handles share with the task that renews the session.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,16 +9,18 @@ use regent_core::lease::HolderClock;
 use regent_core::lease::holder::VoidReason;
 use tokio::sync::watch;
 
-/// A session that is being kept.
+/// Shared state of a session that is being renewed.
 pub(super) struct SharedSessionState {
     clock: Mutex<HolderClock>,
-    /// Highest grant that an acknowledgement has named.
+    /// The highest grant that a renewal acknowledgement has reported.
     pub grant: AtomicU64,
-    /// The renewal that the present validity counts from; written with the clock locked.
+    /// Number of the renewal that established the current deadline. Written only while `clock` is
+    /// locked.
     pub extending_renewal: AtomicU64,
-    /// What renewals are to say of the role that this session holds.
+    /// Reports about the session's role, which are attached to its renewals.
     reports: Mutex<RenewalReports>,
-    /// Rises at each event that a task may wait for: a grant, a confirmation, an end.
+    /// Incremented on each event that a task may wait for: a grant, its confirmation, or the end of
+    /// a lease.
     pub event_count: watch::Sender<u64>,
 }
 
@@ -60,7 +62,8 @@ impl SharedSessionState {
         Revision(self.grant.load(Ordering::Acquire))
     }
 
-    /// The end of a session is its last event, so a task that subscribes after it is woken once too.
+    /// Subscribes to the session's events. If the session has already ended, the subscriber is
+    /// woken once, because no further event will come.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         let mut happened = self.event_count.subscribe();
         if self.clock().void_reason().is_some() {

@@ -1,4 +1,4 @@
-//! Services.
+//! Client methods that declare, read, watch and delete services.
 
 use regent_core::command::Expect;
 use regent_core::id::{Epoch, InstanceName, PartitionName, ServiceName};
@@ -15,10 +15,11 @@ use crate::method;
 use crate::pb::v1;
 
 impl Client {
-    /// Declares or changes a service; with `dry_run` only says whether it would change anything.
+    /// Declares or changes a service. With `dry_run`, it only reports whether anything would
+    /// change.
     ///
     /// # Errors
-    /// [`CallError`]; the field that is wrong is in its details.
+    /// [`CallError`], whose details identify any invalid field.
     pub async fn apply_service(
         &self,
         spec: &ServiceSpec,
@@ -28,10 +29,11 @@ impl Client {
         self.declare_service(spec, None, expect, dry_run).await
     }
 
-    /// The same, with the settings of its PostgreSQL servers; `None`: they stay as they are.
+    /// Declares or changes a service together with its PostgreSQL settings. If `settings` is
+    /// `None`, they stay unchanged.
     ///
     /// # Errors
-    /// [`CallError`]; the field that is wrong is in its details.
+    /// [`CallError`], whose details identify any invalid field.
     pub async fn declare_service(
         &self,
         spec: &ServiceSpec,
@@ -46,7 +48,7 @@ impl Client {
         self.write(method::APPLY_SERVICE, message).await
     }
 
-    /// One service.
+    /// Returns the declaration and state of a service.
     ///
     /// # Errors
     /// [`CallError`].
@@ -60,7 +62,8 @@ impl Client {
         self.read(method::GET_SERVICE, &request).await
     }
 
-    /// All services, page after page. The stamp is the first page's: nothing in the answer is older.
+    /// Returns all services, fetching every page. The response has the stamp (revision) of the
+    /// first page, so no row is older than that stamp.
     ///
     /// # Errors
     /// [`CallError`].
@@ -73,8 +76,8 @@ impl Client {
         self.list(method::LIST_SERVICES, request).await
     }
 
-    /// One page of [`Client::list_services`]: names above `after`, in their order. There are more
-    /// when the answer says so.
+    /// Returns one page of [`Client::list_services`]: the names that sort after `after`, in order.
+    /// The response's `more` field is true if further pages exist.
     ///
     /// # Errors
     /// [`CallError`].
@@ -102,7 +105,7 @@ impl Client {
         self.write(method::DELETE_SERVICE, message).await
     }
 
-    /// Lets a quarantined service go on.
+    /// Releases a service from quarantine.
     ///
     /// # Errors
     /// [`CallError`].
@@ -116,7 +119,7 @@ impl Client {
         self.write(method::RELEASE_QUARANTINE, message).await
     }
 
-    /// Says that the host of an instance is lost for good, and that another one takes its place.
+    /// Declares that an instance's host is permanently lost, and that another host replaces it.
     ///
     /// # Errors
     /// [`CallError`].
@@ -135,11 +138,11 @@ impl Client {
         self.write(method::REPLACE_INSTANCE, message).await
     }
 
-    /// Gives a partition to an instance under a new epoch; `None`: the partition has no owner from
-    /// then on.
+    /// Assigns a partition to an instance under a new epoch. If `to` is `None`, the partition is
+    /// left without an owner.
     ///
     /// # Errors
-    /// [`CallError`]; refused when another epoch than `seen` is in force.
+    /// [`CallError`]. The call is refused if the current epoch is not `seen`.
     pub async fn assign_partition(
         &self,
         service: &ServiceName,
@@ -157,7 +160,8 @@ impl Client {
         self.write(method::ASSIGN_PARTITION, message).await
     }
 
-    /// Sees every change of one service, or of all.
+    /// Returns a watch that delivers every change to one service, or to all services if `name` is
+    /// `None`.
     pub fn watch_services(
         &self,
         name: Option<ServiceName>,

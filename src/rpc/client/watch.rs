@@ -1,8 +1,9 @@
-//! Watches that outlive connections: a snapshot, then every change in order, once (S12).
+//! Watches that survive reconnections. A watch delivers a snapshot and then every change once and
+//! in order, as the ordered watch delivery rule (S12) requires.
 //!
-//! When a stream breaks, the watch goes on at another node after the last revision it was told.
-//! When that is no longer possible (compacted, restored), it begins anew with a snapshot and says
-//! so with [`Seen::Restart`]: the consumer must then forget rows the new snapshot does not name.
+//! When a stream breaks, the watch resumes on another coordinator after the last revision it
+//! received. If compaction or a restore makes that impossible, it emits [`Seen::Restart`] and a new
+//! snapshot. The consumer must then discard all rows that the new snapshot does not contain.
 
 use std::future::Future;
 use std::time::Duration;
@@ -18,29 +19,30 @@ use crate::convert::election::ObserveScope;
 use crate::method;
 use crate::pb::v1;
 
-/// Pauses between attempts to go on.
+/// Backoff between attempts to resume the watch.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-/// Nodes send bookmarks while nothing changes. A stream that is silent for longer is broken: a
-/// frozen node keeps its connections open.
+/// A stream that is silent for this long counts as broken, because a healthy coordinator sends
+/// bookmarks even when nothing changes. A frozen coordinator keeps its connections open.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What a watch tells.
+/// An event that a watch delivers to its consumer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Seen<C> {
-    /// A snapshot begins; what was seen before is void. The first event of a watch from a snapshot,
-    /// and again whenever it could not go on where it was.
+    /// A snapshot begins, and all earlier events are obsolete. Emitted at the start of a watch from
+    /// a snapshot, and whenever the watch cannot resume.
     Restart,
-    /// A row as it is (in a snapshot) or as it became.
+    /// A row of the snapshot, or the new state of a changed row.
     Change(C),
     /// The snapshot is complete.
     SnapshotEnd(Revision),
-    /// Nothing else changed up to here.
+    /// All changes up to this revision have been delivered.
     Bookmark(Revision),
 }
 
-/// One kind of watch.
+/// Defines one kind of watch, such as services or elections: how to open its stream and decode its
+/// messages.
 pub trait Events: Send + Sync + 'static {
-    /// The messages of its stream.
+    /// The protobuf message type of the stream.
     type Message: Send + 'static;
     /// A changed row.
     type Change: Clone + PartialEq + Send;
@@ -50,20 +52,20 @@ pub trait Events: Send + Sync + 'static {
         calls: CoordinatorCalls,
         from: From,
     ) -> impl Future<Output = Result<Streaming<Self::Message>, Status>> + Send;
-    /// What a message says; `None` for one that this version does not know.
+    /// Decodes a message. Returns `None` for a kind of message that this release does not know.
     fn read(message: Self::Message) -> Option<WatchMessage<Self::Change>>;
-    /// The row a change is about.
+    /// Returns the name of the changed row.
     fn name(change: &Self::Change) -> &str;
 }
 
-/// What one message of a stream says.
+/// A decoded message of a watch stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchMessage<C> {
     /// A row at a revision.
     Change(Revision, C),
     /// The snapshot is complete.
     SnapshotEnd(v1::Stamp),
-    /// Nothing changed up to here.
+    /// All changes up to this stamp have been sent.
     Bookmark(v1::Stamp),
 }
 
@@ -133,23 +135,24 @@ impl Events for ElectionEvents {
     }
 }
 
-/// A watch. Ask it again and again; dropping it ends it.
+/// A resumable stream of changes. Call `next` repeatedly, and drop the watch to end it.
 pub struct Watch<E: Events> {
     client: Client,
     events: E,
     stream: Option<Streaming<E::Message>>,
-    /// Where the next stream goes on.
+    /// The position from which the next stream resumes.
     from: From,
-    /// A snapshot is being read: a stream that breaks inside it has told nothing that a resume
-    /// could build on.
+    /// True while a snapshot is being read. A stream that breaks during a snapshot cannot be
+    /// resumed.
     in_snapshot: bool,
     /// Revision of the newest change or stamp.
     newest: Revision,
-    /// What was told of the newest entry since the last stamp: a resumed stream tells the whole
-    /// entry again. Rows of one entry carry its revision or, while more follow, the one before.
+    /// Changes delivered for the newest Raft log entry since the last stamp. They filter out
+    /// duplicates, because a resumed stream repeats the whole entry. A row carries its entry's
+    /// revision, or the previous revision if more rows of the entry follow.
     delivered: Vec<(Revision, E::Change)>,
     restart_pending: bool,
-    /// Streams that broke since the last message.
+    /// Number of streams that have broken since the last message.
     failures: u32,
 }
 
@@ -169,15 +172,17 @@ impl<E: Events> Watch<E> {
         }
     }
 
-    /// Where a new watch would go on after what this one has told.
+    /// Returns the position from which a new watch would continue after the events that this one
+    /// has delivered.
     pub fn resume_from(&self) -> From {
         self.from
     }
 
-    /// The next event; waits for it as long as it takes. May be cancelled without losing one.
+    /// Waits without a time limit for the next event. Cancelling the call loses no event.
     ///
     /// # Errors
-    /// [`CallError`] when no node will ever answer this: a missing right, a wrong request.
+    /// [`CallError`] if retrying cannot help, for example after a missing permission or an invalid
+    /// request.
     pub async fn next(&mut self) -> Result<Seen<E::Change>, CallError> {
         loop {
             if self.restart_pending {
@@ -212,7 +217,7 @@ impl<E: Events> Watch<E> {
         }
     }
 
-    /// Moves the place to go on from; `None` for a change that was told before.
+    /// Advances the resume position and returns the event to deliver, or `None` for a duplicate.
     fn process_message(&mut self, received: WatchMessage<E::Change>) -> Option<Seen<E::Change>> {
         match received {
             WatchMessage::Change(revision, change) => {
@@ -226,8 +231,8 @@ impl<E: Events> Watch<E> {
                     let newest = self.newest;
                     self.delivered.retain(|(received, _)| received.0 + 1 >= newest.0);
                     self.delivered.push((revision, change.clone()));
-                    // One revision may change several rows, and the stream may break between them:
-                    // only a stamp says that a revision is complete.
+                    // One revision may change several rows, and the stream may break between them.
+                    // Only a stamp shows that a revision is complete.
                     let before = Revision(revision.0.saturating_sub(1));
                     self.from = From::After(incarnation, at.max(before));
                 }
@@ -241,9 +246,10 @@ impl<E: Events> Watch<E> {
         }
     }
 
-    /// Whether the consumer knows this already. A row is shown anew under the same revision when a
-    /// node's belief in its holder changes (C3), here or between two nodes, so that name and
-    /// revision alone do not say so: what was told last of the row does.
+    /// True if this change was already delivered. Name and revision are not enough to decide that:
+    /// under the bounded staleness rule (C3), a coordinator may show or hide a row's lease holder
+    /// without a new revision. The change is therefore compared with the last delivered version of
+    /// the row.
     fn was_delivered(&self, revision: Revision, change: &E::Change) -> bool {
         if revision.0 + 1 < self.newest.0 {
             return true;
@@ -287,7 +293,7 @@ impl<E: Events> Watch<E> {
         Ok(())
     }
 
-    /// The stream is over; decides how the next one begins.
+    /// Drops the broken stream, and decides whether the next one resumes or starts with a snapshot.
     fn handle_disconnect(&mut self, status: Option<&Status>) {
         self.stream = None;
         self.failures = self.failures.saturating_add(1);

@@ -1,4 +1,4 @@
-//! The messages between an agent and a node, as the core's types.
+//! Converts the messages on the stream between an agent and a coordinator to and from protobuf.
 
 use std::collections::BTreeMap;
 
@@ -33,94 +33,94 @@ use crate::pb::v1;
 
 pub use regent_core::agent::messages::{AgentLogRequest, HELLO_REQUEST_NUMBER, Instruction};
 
-/// The first message of a stream.
+/// The first message that an agent sends on its stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentHello {
-    /// As in the certificate.
+    /// The service, which must match the agent's TLS certificate.
     pub service: ServiceName,
-    /// As in the certificate.
+    /// The instance, which must match the agent's TLS certificate.
     pub instance: InstanceName,
-    /// Which start of the agent, over which session.
+    /// Identifies this start of the agent process and its session.
     pub start: AgentStart,
-    /// Whether it answers questions about settings.
+    /// True if the agent can validate PostgreSQL settings on request.
     pub checks_settings: bool,
-    /// Whether it obeys the order for a site.
+    /// True if the agent supports acting as a site (one half of an active-active pair).
     pub knows_sites: bool,
-    /// The highest feature level that it knows; 0: it does not say.
+    /// The highest feature level that the agent supports, or 0 if it does not report one.
     pub feature_level: u32,
 }
 
-/// One message of an agent.
+/// A message from an agent to a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromAgent {
     /// The first message.
     Hello(Box<AgentHello>, Option<IdempotencyKey>),
-    /// An ask, with the number that its answer repeats.
+    /// A request, with a number that the response repeats.
     Ask(u64, AgentLogRequest, Option<IdempotencyKey>),
-    /// What the agent sees.
+    /// The agent's latest observation of its instance.
     Observation(Box<Observation>),
-    /// What PostgreSQL says of settings.
+    /// The result of validating settings with PostgreSQL.
     Checked(SettingsCheckResult),
     /// The keys of the rows that this verification found to differ.
     Keys(Revision, DifferingRowKeys),
 }
 
-/// What became of an ask.
+/// The outcome of an agent's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentRequestOutcome {
-    /// The start is in the log.
+    /// The agent's start was recorded in the Raft log.
     Accepted {
         /// The counter of accepted starts. The agent writes it to disk before it does anything
         /// else.
         boot: u64,
-        /// The lease mark of the agent's session; 0: the session holds nothing.
+        /// The revision that bound the agent's session to its lease, or 0 if the session holds no
+        /// lease.
         mark: Revision,
         /// The incarnation and revision of the answer.
         at: (Incarnation, Revision),
     },
-    /// The ask is in the log.
+    /// The request was committed to the Raft log.
     Committed {
-        /// The revision of its entry.
+        /// The revision of the request's log entry.
         revision: Revision,
-        /// For a receipt: its fence and its proof.
+        /// For a fence acknowledgement, the id of the fence and the proof that was recorded.
         receipt: Option<(Revision, FenceAckKind)>,
     },
-    /// It is not in the log, or the outcome is not known.
+    /// The request was refused, or its outcome is unknown.
     Refused(AgentRequestRefusal),
 }
 
-/// Why an ask is not in the log, as far as known.
+/// The reason why an agent's request was not confirmed as committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentRequestRefusal {
-    /// Name of the rule.
+    /// Name of the rule that refused the request.
     pub rule: String,
-    /// For people.
+    /// A human-readable explanation.
     pub why: String,
-    /// The outcome is not known: the ask may be in the log, or may still get there. The agent asks
-    /// again.
+    /// True if the request may have been committed, or may still be. The agent repeats it.
     pub unknown: bool,
-    /// As far as the node knows, the log has not judged the ask. The agent asks again, here or at
-    /// another node.
+    /// True if, as far as the coordinator knows, the state machine has not evaluated the request.
+    /// The agent repeats it, possibly on another coordinator.
     pub transient: bool,
 }
 
-/// One message of a node.
+/// A message from a coordinator to an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromCoordinator {
-    /// The answer to the ask of this number.
+    /// The response to the request with this number.
     Answer(u64, AgentRequestOutcome),
     /// The complete instruction. It is sent each time something in it changes.
     Instruction(Box<Instruction>),
-    /// Whether PostgreSQL would take these settings.
+    /// Asks the agent whether PostgreSQL would accept these settings.
     Check(SettingsCheck),
-    /// Asks for the keys of this verification.
+    /// Requests the keys of the rows that this verification found to differ.
     Keys(Revision),
-    /// Asks a resting agent for a report at once.
+    /// Asks an idle agent to report immediately.
     Call,
 }
 
 impl AgentRequestRefusal {
-    /// Of the status with which a proposal ended.
+    /// Builds the refusal from the gRPC status of a failed Raft proposal.
     pub fn from_status(status: &Status) -> Self {
         let rule = Refused::from_status(status).map(|refused| refused.rule).unwrap_or_default();
         let unknown = rule == rule::OUTCOME_UNKNOWN
@@ -134,7 +134,6 @@ impl AgentRequestRefusal {
     }
 }
 
-/// A message of an agent for the wire.
 pub fn agent_message_to_proto(message: &FromAgent) -> v1::AgentMessage {
     use v1::agent_message::Message as M;
     use v1::ask::What;
@@ -191,10 +190,10 @@ pub fn agent_message_to_proto(message: &FromAgent) -> v1::AgentMessage {
     v1::AgentMessage { message: Some(message) }
 }
 
-/// A message of the agent of `instance`.
+/// Parses a message from the agent of `instance`.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn agent_message_from_proto(
     instance: &InstanceName,
     message: v1::AgentMessage,
@@ -306,7 +305,7 @@ fn stop_from_proto(stopped: v1::StopInstant) -> StopInstant {
     StopInstant { boot: MachineBoot(stopped.boot), at: HolderInstant(stopped.at_us) }
 }
 
-/// An answer for the wire; `stamp` is of the node that gives it.
+/// Builds the response of coordinator `node` to the agent's request `number`.
 pub fn answer_to_proto(
     number: u64,
     outcome: &AgentRequestOutcome,
@@ -347,7 +346,7 @@ fn make_stamp((incarnation, revision): (Incarnation, Revision), node: u64) -> v1
     }
 }
 
-/// An instruction for the wire, from node `node`.
+/// Builds the message in which coordinator `node` sends an instruction to an agent.
 pub fn instruction_to_proto(source: &Instruction, node: u64) -> v1::CoordinatorMessage {
     let history = source.cutover.as_ref().and_then(|order| order.history);
     let instruction = v1::Instruction {
@@ -411,10 +410,11 @@ pub fn instruction_to_proto(source: &Instruction, node: u64) -> v1::CoordinatorM
     v1::CoordinatorMessage { message: Some(message) }
 }
 
-/// A message of a node.
+/// Parses a message from a coordinator.
 ///
 /// # Errors
-/// [`Invalid`] for what this version does not understand: an agent must not guess.
+/// [`InvalidField`] for content that this release does not understand, because an agent must not
+/// guess.
 pub fn coordinator_message_from_proto(
     message: v1::CoordinatorMessage,
 ) -> Result<FromCoordinator, InvalidField> {

@@ -1,4 +1,4 @@
-//! Converts audit records for the wire, and back for clients that verify the chain themselves.
+//! Converts audit records to protobuf, and back for clients that verify the hash chain themselves.
 
 use regent_core::id::Revision;
 use regent_core::reason::Reason;
@@ -9,7 +9,6 @@ use super::InvalidField;
 use super::reason::{reason_from_proto, reason_to_proto};
 use crate::pb::v1;
 
-/// A record for the wire.
 pub fn record_to_proto(record: &AuditRecord) -> v1::AuditRecord {
     v1::AuditRecord {
         number: record.number,
@@ -28,10 +27,10 @@ pub fn record_to_proto(record: &AuditRecord) -> v1::AuditRecord {
     }
 }
 
-/// A record of the wire.
+/// Parses an audit record.
 ///
 /// # Errors
-/// [`Invalid`] when a hash has not 32 bytes.
+/// [`InvalidField`] if a hash is not 32 bytes long.
 pub fn record_from_proto(record: v1::AuditRecord) -> Result<AuditRecord, InvalidField> {
     Ok(AuditRecord {
         number: record.number,
@@ -48,7 +47,8 @@ pub fn record_from_proto(record: v1::AuditRecord) -> Result<AuditRecord, Invalid
     })
 }
 
-/// The hash covers the text. A code counts only if it gives that text.
+/// Returns the coded reason if it renders to exactly `text`, and otherwise the plain text. The
+/// record's hash protects only the text, so a code that differs from it cannot be trusted.
 fn verified_reason(text: String, coded: Option<v1::Reason>) -> Reason {
     coded
         .map(reason_from_proto)

@@ -1,4 +1,5 @@
-//! The cluster's own messages: timing and members.
+//! Converts and validates the messages about the coordinator cluster itself: Raft timing and
+//! membership.
 
 use regent_core::id::{Locality, NodeId};
 use regent_core::timing::Timing;
@@ -7,7 +8,6 @@ use super::InvalidField;
 use super::common::{parse_locality, parse_text, require_positive};
 use crate::pb::v1;
 
-/// A timing for the wire.
 pub fn timing_to_proto(timing: &Timing) -> v1::Timing {
     v1::Timing {
         heartbeat_ms: timing.heartbeat_ms,
@@ -19,10 +19,10 @@ pub fn timing_to_proto(timing: &Timing) -> v1::Timing {
     }
 }
 
-/// A timing of the wire.
+/// Parses the Raft timing settings.
 ///
 /// # Errors
-/// [`Invalid`] when it contradicts itself.
+/// [`InvalidField`] if the values are inconsistent, or one exceeds a day.
 pub fn timing_from_proto(timing: v1::Timing) -> Result<Timing, InvalidField> {
     let timing = Timing {
         heartbeat_ms: timing.heartbeat_ms,
@@ -56,23 +56,22 @@ pub fn timing_from_proto(timing: v1::Timing) -> Result<Timing, InvalidField> {
     Ok(timing)
 }
 
-/// A node that is to be added.
+/// A coordinator to add to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewMember {
-    /// `host:port` of its gRPC port.
+    /// `host:port` of the coordinator's gRPC listener.
     pub address: String,
-    /// `host:port` of its HTTP port.
+    /// `host:port` of the coordinator's HTTP listener.
     pub http_address: String,
-    /// Where it runs.
     pub locality: Locality,
-    /// For people.
+    /// A human-readable description.
     pub label: String,
 }
 
-/// A node that is to be added.
+/// Parses a request to add a coordinator.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_new_member(request: &v1::AddMemberRequest) -> Result<NewMember, InvalidField> {
     Ok(NewMember {
         address: parse_address("address", &request.address)?,
@@ -85,18 +84,18 @@ pub fn parse_new_member(request: &v1::AddMemberRequest) -> Result<NewMember, Inv
     })
 }
 
-/// A node's id.
+/// Parses a coordinator's id.
 ///
 /// # Errors
-/// [`Invalid`] when it is 0.
+/// [`InvalidField`] if the id is 0.
 pub fn node_id(field: &str, id: u64) -> Result<NodeId, InvalidField> {
     require_positive(field, id).map(NodeId)
 }
 
-/// `host:port`.
+/// Validates an address of the form `host:port`.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the host or the port is missing or malformed.
 pub fn parse_address(field: &str, address: &str) -> Result<String, InvalidField> {
     let fix = "use <host>:<port>";
     let Some((host, port)) = address.rsplit_once(':') else {

@@ -1,4 +1,5 @@
-//! What every service's messages share: names, epochs, localities, conditions, stamps.
+//! Conversions that all RPC services share: names, epochs, localities, preconditions and stamps
+//! (the revision at which a response was read).
 
 use regent_core::command::{Expect, IdempotencyKey};
 use regent_core::id::{
@@ -13,24 +14,24 @@ use crate::pb::v1;
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Freshness {
-    /// Everything acknowledged before the call is seen.
+    /// The read sees every write that was acknowledged before the call.
     #[default]
     Linearizable,
-    /// At most this many milliseconds old.
+    /// The data may be at most this many milliseconds old.
     MaxAgeMs(u64),
 }
 
-/// Where a watch goes on.
+/// The position from which a watch starts or resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum From {
-    /// With a snapshot of all that is there.
+    /// Start with a snapshot of all current rows.
     #[default]
     Snapshot,
-    /// After this revision of this incarnation.
+    /// Resume after this revision of this cluster incarnation.
     After(Incarnation, Revision),
 }
 
-/// Reads a name of any kind.
+/// Parses a name with `parse`, and attributes any error to `field`.
 fn parse_name<T>(
     field: &str,
     text: &str,
@@ -40,43 +41,43 @@ fn parse_name<T>(
         .map_err(|problem| InvalidField::new(field, problem.to_string(), "choose a different name"))
 }
 
-/// A service's name.
+/// Parses a service name.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the name is malformed.
 pub fn service_name(field: &str, text: &str) -> Result<ServiceName, InvalidField> {
     parse_name(field, text, ServiceName::parse)
 }
 
-/// An instance's name.
+/// Parses an instance name.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the name is malformed.
 pub fn instance_name(field: &str, text: &str) -> Result<InstanceName, InvalidField> {
     parse_name(field, text, InstanceName::parse)
 }
 
-/// An election's name.
+/// Parses an election name.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the name is malformed.
 pub fn election_name(field: &str, text: &str) -> Result<ElectionName, InvalidField> {
     parse_name(field, text, ElectionName::parse)
 }
 
-/// A partition's name.
+/// Parses a partition name.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the name is malformed.
 pub fn partition_name(field: &str, text: &str) -> Result<PartitionName, InvalidField> {
     parse_name(field, text, PartitionName::parse)
 }
 
-/// Free text of people.
+/// Validates free-form text, such as an operator's reason.
 ///
 /// # Errors
-/// [`Invalid`] when it is longer than [`MAX_TEXT_BYTES`] or holds control characters, which could
-/// forge lines in a terminal or a log.
+/// [`InvalidField`] if it is longer than [`MAX_TEXT_BYTES`] or contains control characters, which
+/// could forge lines in a terminal or a log.
 pub fn parse_text(field: &str, text: &str) -> Result<String, InvalidField> {
     if text.len() > MAX_TEXT_BYTES {
         let problem =
@@ -87,15 +88,15 @@ pub fn parse_text(field: &str, text: &str) -> Result<String, InvalidField> {
         let problem = format!("it contains the control character {c:?}");
         return Err(InvalidField::new(field, problem, "remove it"));
     }
-    // These two make a terminal show the rest of the line backwards. They are no error, because an agent's
-    // report may quote them from a server.
+    // These Unicode direction overrides can make a terminal show the rest of the line backwards.
+    // They are replaced instead of refused, because an agent's report may quote them from a server.
     Ok(text.replace(['\u{202d}', '\u{202e}'], "\u{fffd}"))
 }
 
-/// A proclaimed value.
+/// Validates the value that an election's leader publishes.
 ///
 /// # Errors
-/// [`Invalid`] when it is longer than [`MAX_VALUE_BYTES`].
+/// [`InvalidField`] if it is longer than [`MAX_VALUE_BYTES`].
 pub fn parse_election_value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, InvalidField> {
     if bytes.len() > MAX_VALUE_BYTES {
         let problem =
@@ -105,10 +106,10 @@ pub fn parse_election_value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, Invali
     Ok(bytes.to_vec())
 }
 
-/// A number that must not be 0.
+/// Checks that a number is set.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the number is 0.
 pub fn require_positive(field: &str, number: u64) -> Result<u64, InvalidField> {
     if number == 0 {
         return Err(InvalidField::new(field, "it is 0 or not set", "set it"));
@@ -116,10 +117,10 @@ pub fn require_positive(field: &str, number: u64) -> Result<u64, InvalidField> {
     Ok(number)
 }
 
-/// A locality; not set means "not said".
+/// Parses a locality. A missing message yields an empty locality.
 ///
 /// # Errors
-/// [`Invalid`] names the part that is too long or has a character that names may not have.
+/// [`InvalidField`] identifies the part that is too long or contains a forbidden character.
 pub fn parse_locality(
     field: &str,
     locality: Option<v1::Locality>,
@@ -145,7 +146,6 @@ pub fn parse_locality(
     Ok(Locality { region, zone, host })
 }
 
-/// A locality for the wire.
 pub fn locality_to_proto(locality: &Locality) -> v1::Locality {
     v1::Locality {
         region: locality.region.clone(),
@@ -154,10 +154,10 @@ pub fn locality_to_proto(locality: &Locality) -> v1::Locality {
     }
 }
 
-/// An epoch that must be given.
+/// Parses a mandatory epoch.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the epoch is not set.
 pub fn require_epoch(field: &str, epoch: Option<v1::Epoch>) -> Result<Epoch, InvalidField> {
     match epoch {
         Some(epoch) => Ok(epoch_from_proto(epoch)),
@@ -169,20 +169,18 @@ pub fn require_epoch(field: &str, epoch: Option<v1::Epoch>) -> Result<Epoch, Inv
     }
 }
 
-/// An epoch of the wire.
 pub fn epoch_from_proto(epoch: v1::Epoch) -> Epoch {
     Epoch { incarnation: epoch.incarnation, revision: Revision(epoch.revision) }
 }
 
-/// An epoch for the wire.
 pub fn epoch_to_proto(epoch: Epoch) -> v1::Epoch {
     v1::Epoch { incarnation: epoch.incarnation, revision: epoch.revision.0 }
 }
 
-/// A condition; not set means any state will do.
+/// Parses the precondition of a write. If none is set, any state is accepted.
 ///
 /// # Errors
-/// [`Invalid`] for `absent: false` and `revision: 0`, which could be meant either way.
+/// [`InvalidField`] for `absent: false` and `revision: 0`, which are ambiguous.
 pub fn parse_precondition(field: &str, expect: Option<v1::Expect>) -> Result<Expect, InvalidField> {
     use v1::expect::Condition;
     match expect.and_then(|e| e.condition) {
@@ -202,7 +200,6 @@ pub fn parse_precondition(field: &str, expect: Option<v1::Expect>) -> Result<Exp
     }
 }
 
-/// A condition for the wire.
 pub fn expect_to_proto(expect: Expect) -> Option<v1::Expect> {
     use v1::expect::Condition;
     let condition = match expect {
@@ -213,10 +210,10 @@ pub fn expect_to_proto(expect: Expect) -> Option<v1::Expect> {
     Some(v1::Expect { condition: Some(condition) })
 }
 
-/// A request id; not set means the write is not deduplicated.
+/// Parses a request id. A write without one is not deduplicated.
 ///
 /// # Errors
-/// [`Invalid`] when one half of it is 0.
+/// [`InvalidField`] if the client id or the serial number is 0.
 pub fn parse_request_id(
     field: &str,
     id: Option<v1::RequestId>,
@@ -227,12 +224,11 @@ pub fn parse_request_id(
     Ok(Some(IdempotencyKey { client: ClientId(client), serial: Serial(serial) }))
 }
 
-/// A request id for the wire.
 pub fn request_id_to_proto(request: IdempotencyKey) -> v1::RequestId {
     v1::RequestId { client: request.client.0, serial: request.serial.0 }
 }
 
-/// How fresh a read must be.
+/// Parses the freshness that a read requires. The default is linearizable.
 pub fn freshness_from_proto(read: Option<v1::Read>) -> Freshness {
     match read {
         None | Some(v1::Read { max_age_ms: 0 }) => Freshness::Linearizable,
@@ -240,7 +236,6 @@ pub fn freshness_from_proto(read: Option<v1::Read>) -> Freshness {
     }
 }
 
-/// A freshness for the wire.
 pub fn freshness_to_proto(freshness: Freshness) -> Option<v1::Read> {
     match freshness {
         Freshness::Linearizable => None,
@@ -248,11 +243,11 @@ pub fn freshness_to_proto(freshness: Freshness) -> Option<v1::Read> {
     }
 }
 
-/// Where a watch goes on.
+/// Parses the position from which a watch starts.
 ///
 /// # Errors
-/// [`Invalid`] for a revision without the incarnation it belongs to: after a restore the same
-/// number is another history.
+/// [`InvalidField`] for a revision without its cluster incarnation, because after a restore the
+/// same revision refers to a different history.
 pub fn parse_watch_start(field: &str, from: Option<v1::WatchFrom>) -> Result<From, InvalidField> {
     match from {
         None | Some(v1::WatchFrom { revision: 0, .. }) => Ok(From::Snapshot),
@@ -269,7 +264,6 @@ pub fn parse_watch_start(field: &str, from: Option<v1::WatchFrom>) -> Result<Fro
     }
 }
 
-/// Where a watch goes on, for the wire.
 pub fn watch_start_to_proto(from: From) -> Option<v1::WatchFrom> {
     match from {
         From::Snapshot => None,
@@ -281,7 +275,8 @@ pub fn watch_start_to_proto(from: From) -> Option<v1::WatchFrom> {
     }
 }
 
-/// Which state an answer was read from.
+/// Builds the stamp of a response, which identifies the revision that was read, the coordinator
+/// that served it, and the age of the data.
 pub fn stamp_to_proto(
     incarnation: Incarnation,
     revision: Revision,

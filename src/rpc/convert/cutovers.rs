@@ -1,4 +1,4 @@
-//! Cutovers, for the wire.
+//! Converts cutovers (restores and major upgrades) to and from protobuf.
 
 use regent_core::cutover::{ArchiveHistory, CutoverGoal, CutoverMode, UpgradeMethod};
 use regent_core::id::ServiceName;
@@ -12,10 +12,10 @@ use super::string_enums::CutoverState;
 use crate::pb::v1;
 use crate::pb::v1::begin_cutover_request as begin;
 
-/// What a request asks for `service` at `now`.
+/// Parses the goal of a cutover request, and whether it is a dry run, a rehearsal or a full run.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn goal_from_proto(
     service: &ServiceName,
     request: &v1::BeginCutoverRequest,
@@ -79,10 +79,11 @@ fn restore_goal_from_proto(
     })
 }
 
-/// The history that a field names; `None`: the field is empty.
+/// Parses the timeline of a restore, written as `3` or `SYSTEM/3`. Returns `None` if the text is
+/// empty.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn history_from_proto(field: &str, text: &str) -> Result<Option<ArchiveHistory>, InvalidField> {
     let wrong = |_| {
         InvalidField::new(
@@ -95,10 +96,10 @@ pub fn history_from_proto(field: &str, text: &str) -> Result<Option<ArchiveHisto
     (!text.is_empty()).then(|| text.parse().map_err(wrong)).transpose()
 }
 
-/// The history and the backup that a request chooses for its restore.
+/// Returns the timeline and the backup that a request selects for its restore.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn restore_source_from_proto(
     request: &v1::BeginCutoverRequest,
 ) -> Result<(Option<ArchiveHistory>, Option<String>), InvalidField> {
@@ -118,7 +119,6 @@ pub fn restore_source_from_proto(
     }
 }
 
-/// A cutover for people.
 pub fn cutover_to_proto(row: &CutoverRow) -> v1::Cutover {
     let stage =
         |(stage, at): &(_, WallMs)| v1::CutoverStage { name: format!("{stage}"), at_ms: at.0 };

@@ -1,10 +1,10 @@
-//! The findings of `regent doctor` for the wire.
+//! Converts the findings of `regent doctor` to protobuf.
 
 use regent_core::decide::doctor::{Advice, DoctorFinding};
 
 use crate::pb::v1;
 
-/// A finding about `service`, which is empty for one about the cluster.
+/// Converts a finding. `service` is empty if the finding concerns the whole cluster.
 pub fn finding_to_proto(service: &str, finding: &DoctorFinding) -> v1::Finding {
     let ((code, severity), Advice { description, fix }) =
         (finding.code_and_severity(), finding.advice(service));

@@ -1,4 +1,5 @@
-//! Drills, forecasts and recovery figures, for the wire.
+//! Converts disaster recovery drills, failure forecasts and recovery statistics to and from
+//! protobuf.
 
 use regent_core::decide::forecast::{Forecast, ForecastEvent, StopVerdict};
 use regent_core::drill::{
@@ -22,7 +23,7 @@ use super::schedule::{
 };
 use crate::pb::v1;
 
-/// What a step can do.
+/// The valid actions of a drill step.
 pub const ACTIONS: [&str; 9] = [
     "switchover",
     "stay",
@@ -46,7 +47,8 @@ pub(super) fn fault_to_proto((id, fault): (Revision, DrillFault)) -> v1::DrillFa
     v1::DrillFault { id: id.0, kill: fault == DrillFault::Kill, cut_seconds, detach_seconds }
 }
 
-/// A fault of a later release is not caused, and so never confirmed.
+/// Returns `None` for a fault that only a later release knows, so the agent neither injects nor
+/// confirms it.
 pub(super) fn fault_from_proto(message: v1::DrillFault) -> Option<(Revision, DrillFault)> {
     let fault = match (message.kill, message.cut_seconds, message.detach_seconds) {
         (true, 0, 0) => DrillFault::Kill,
@@ -57,10 +59,10 @@ pub(super) fn fault_from_proto(message: v1::DrillFault) -> Option<(Revision, Dri
     Some((Revision(message.id), fault))
 }
 
-/// One step.
+/// Parses one step of a drill plan.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn step_from_proto(step: &v1::DrillStep) -> Result<DrillStep, InvalidField> {
     let instance = || {
         (!step.instance.is_empty()).then(|| instance_name("instance", &step.instance)).transpose()
@@ -160,7 +162,7 @@ fn guards_to_proto(guards: DrillGuards) -> Option<v1::DrillGuards> {
     Some(v1::DrillGuards { lag_ms, probe_errors_percent, probe_gap_ms })
 }
 
-/// Guards, with the usual limits for those that are not set.
+/// Parses a drill's safety limits, and uses the default for each one that is not set.
 pub fn guards_from_proto(guards: Option<v1::DrillGuards>) -> DrillGuards {
     let given = guards.unwrap_or_default();
     DrillGuards {
@@ -172,10 +174,10 @@ pub fn guards_from_proto(guards: Option<v1::DrillGuards>) -> DrillGuards {
     }
 }
 
-/// A plan, checked as far as that needs no cluster.
+/// Parses a drill plan, and runs the checks that need no cluster state.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn plan_from_proto(plan: &v1::DrillPlan, now: WallMs) -> Result<DrillPlan, InvalidField> {
     let steps =
         plan.steps.iter().enumerate().map(|(at, step)| {
@@ -202,7 +204,7 @@ pub fn plan_from_proto(plan: &v1::DrillPlan, now: WallMs) -> Result<DrillPlan, I
     Ok(plan)
 }
 
-/// A plan, for the wire. It names each default.
+/// Converts a drill plan, with every default written out.
 pub fn plan_to_proto(plan: &DrillPlan) -> v1::DrillPlan {
     v1::DrillPlan {
         name: plan.name.clone(),
@@ -214,7 +216,6 @@ pub fn plan_to_proto(plan: &DrillPlan) -> v1::DrillPlan {
     }
 }
 
-/// The figures of a probe.
 pub fn probe_figures_from_proto(figures: v1::ProbeFigures) -> DrillMeasurements {
     let v1::ProbeFigures { acked, failed, gap_ms, errors_percent, error, lost_rows, lost_ms } =
         figures;
@@ -229,7 +230,6 @@ pub fn probe_figures_from_proto(figures: v1::ProbeFigures) -> DrillMeasurements 
     }
 }
 
-/// The same, for the wire.
 pub fn probe_figures_to_proto(measured: DrillMeasurements) -> v1::ProbeFigures {
     let DrillMeasurements {
         acked_count: acked,
@@ -243,7 +243,6 @@ pub fn probe_figures_to_proto(measured: DrillMeasurements) -> v1::ProbeFigures {
     v1::ProbeFigures { acked, failed, gap_ms, errors_percent, error, lost_rows, lost_ms }
 }
 
-/// A drill.
 pub fn drill_to_proto(id: Revision, row: &DrillRow) -> v1::Drill {
     let taken = |it: &StartedStep| v1::drill::Taken {
         step: it.step.to_string(),
@@ -279,10 +278,10 @@ pub fn drill_to_proto(id: Revision, row: &DrillRow) -> v1::Drill {
     }
 }
 
-/// What a simulation supposes, each with its name for people.
+/// Parses the failures that a simulation assumes, each with its display name.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn events_from_proto(
     request: &v1::SimulateRequest,
 ) -> Result<Vec<(ForecastEvent, String)>, InvalidField> {
@@ -310,7 +309,6 @@ pub fn events_from_proto(
     Ok(events)
 }
 
-/// A forecast.
 pub fn forecast_to_proto(service: &ServiceName, forecast: Forecast) -> v1::Forecast {
     v1::Forecast {
         service: service.to_string(),
@@ -331,7 +329,8 @@ pub fn forecast_to_proto(service: &ServiceName, forecast: Forecast) -> v1::Forec
     }
 }
 
-/// The stop check for one service on a host, or for the coordinators.
+/// Converts the verdict on whether a host's instances of one service, or its coordinators, can be
+/// stopped safely.
 pub fn stop_verdict_to_proto(verdict: &StopVerdict) -> v1::check_shutdown_response::Verdict {
     v1::check_shutdown_response::Verdict {
         service: verdict.service.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -342,7 +341,7 @@ pub fn stop_verdict_to_proto(verdict: &StopVerdict) -> v1::check_shutdown_respon
     }
 }
 
-/// The targets of a tier.
+/// Returns a tier's number and its recovery targets.
 pub fn tier_from_proto(targets: v1::TierTargets) -> (u32, TierTargets) {
     let v1::TierTargets { tier, recovery, availability_ppm, max_drill_age_ms } = targets;
     (
@@ -351,7 +350,7 @@ pub fn tier_from_proto(targets: v1::TierTargets) -> (u32, TierTargets) {
     )
 }
 
-/// A service against its targets.
+/// Builds the report that compares a service's outages with its recovery targets.
 pub fn recovery_to_proto(spec: &ServiceSpec, summary: &AvailabilitySummary<'_>) -> v1::Recovery {
     let TierTargets { recovery, availability_ppm, max_drill_age_ms } = summary.targets;
     let outage = |it: &&Outage| v1::recovery::Outage {

@@ -1,4 +1,4 @@
-//! Sessions, renewals and elections.
+//! Converts sessions, lease renewals and elections to and from protobuf.
 
 use std::collections::BTreeSet;
 
@@ -28,13 +28,16 @@ use crate::limits::MAX_RENEWALS_PER_MESSAGE;
 use crate::pb::v1;
 use crate::pb::v1::holder_report::{Hold, Rpo};
 
-/// Default time a client needs to stop acting (C6), in milliseconds.
+/// Default time that a client needs to stop acting, in milliseconds. It is part of the lease timing
+/// budget (C6).
 pub const FENCE_BUDGET_MS: u64 = 250;
 
-/// `OpenSession`, with its defaults filled in: renew interval `min(500, ttl/10)`, fence budget 250.
+/// Parses an `OpenSession` request. The renewal interval defaults to `min(500, ttl/10)` ms, and the
+/// fence budget to 250 ms.
 ///
 /// # Errors
-/// [`Invalid`] names the field. Whether C6 allows the ttl is the core's to say.
+/// [`InvalidField`] identifies the bad field. The core checks later whether the TTL fits the lease
+/// timing budget (C6).
 pub fn parse_open_session(request: &v1::OpenSessionRequest) -> Result<StateCommand, InvalidField> {
     let ttl_ms = require_positive("ttl_ms", request.ttl_ms)?;
     if ttl_ms > MAX_TTL_MS {
@@ -66,10 +69,10 @@ pub fn parse_open_session(request: &v1::OpenSessionRequest) -> Result<StateComma
     }))
 }
 
-/// `CloseSession`.
+/// Converts a `CloseSession` request to a command.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_close_session(
     request: &v1::CloseSessionRequest,
 ) -> Result<StateCommand, InvalidField> {
@@ -79,10 +82,10 @@ pub fn parse_close_session(
     }))
 }
 
-/// `Campaign`.
+/// Converts a `Campaign` request to a command.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_campaign(request: &v1::CampaignRequest) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
         election_name("election", &request.election)?,
@@ -96,10 +99,10 @@ pub fn parse_campaign(request: &v1::CampaignRequest) -> Result<StateCommand, Inv
     ))
 }
 
-/// `Resign`.
+/// Converts a `Resign` request to a command.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_resign(request: &v1::ResignRequest) -> Result<StateCommand, InvalidField> {
     let election = election_name("election", &request.election)?;
     let session = parse_session_id("session", request.session)?;
@@ -112,10 +115,10 @@ pub fn parse_resign(request: &v1::ResignRequest) -> Result<StateCommand, Invalid
     })
 }
 
-/// `Proclaim`.
+/// Converts a `Proclaim` request, which publishes the leader's value, to a command.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_proclaim(request: &v1::ProclaimRequest) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
         election_name("election", &request.election)?,
@@ -127,10 +130,10 @@ pub fn parse_proclaim(request: &v1::ProclaimRequest) -> Result<StateCommand, Inv
     ))
 }
 
-/// `PutElection`.
+/// Converts a `PutElection` request to a command.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_put_election(request: &v1::PutElectionRequest) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
         election_name("election", &request.election)?,
@@ -141,10 +144,10 @@ pub fn parse_put_election(request: &v1::PutElectionRequest) -> Result<StateComma
     ))
 }
 
-/// `DeleteElection`.
+/// Converts a `DeleteElection` request to a command.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn parse_delete_election(
     request: &v1::DeleteElectionRequest,
 ) -> Result<StateCommand, InvalidField> {
@@ -154,19 +157,18 @@ pub fn parse_delete_election(
     ))
 }
 
-/// What an observer wants to see.
+/// Selects the elections that an observer watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ObserveScope {
     /// One election.
     One(ElectionName),
-    /// All whose names begin with this.
+    /// All elections whose names begin with this prefix.
     Prefix(String),
-    /// All.
     All,
 }
 
 impl ObserveScope {
-    /// Whether an election is seen.
+    /// True if the election `name` is in this scope.
     pub fn covers(&self, name: &ElectionName) -> bool {
         match self {
             Self::One(one) => one == name,
@@ -175,16 +177,16 @@ impl ObserveScope {
         }
     }
 
-    /// Of a request.
+    /// Parses the scope of an `Observe` request.
     ///
     /// # Errors
-    /// [`Invalid`] when none or more than one of `election`, `prefix` and `all` is set.
+    /// [`InvalidField`] unless exactly one of `election`, `prefix` and `all` is set.
     pub fn of(request: &v1::ObserveRequest) -> Result<Self, InvalidField> {
         match (request.election.as_str(), request.prefix.as_str(), request.all) {
             ("", "", true) => Ok(Self::All),
             (one, "", false) if !one.is_empty() => election_name("election", one).map(Self::One),
             ("", prefix, false) if !prefix.is_empty() => {
-                // A prefix of a name has the characters of a name.
+                // A prefix may contain only the characters that are valid in a name.
                 election_name("prefix", prefix).map(|_| Self::Prefix(prefix.to_owned()))
             }
             ("", "", false) => Err(InvalidField::new(
@@ -200,7 +202,7 @@ impl ObserveScope {
         }
     }
 
-    /// For the wire, without a place to go on from.
+    /// Builds an `Observe` request for this scope, without a resume position.
     pub fn request(&self) -> v1::ObserveRequest {
         let mut request = v1::ObserveRequest::default();
         match self {
@@ -215,7 +217,7 @@ impl ObserveScope {
 /// The renewals of one keep-alive message.
 ///
 /// # Errors
-/// [`Invalid`] for too many, or a renewal without session or number.
+/// [`InvalidField`] for too many, or a renewal without session or number.
 pub fn renewals_from_proto(
     request: &v1::KeepAliveRequest,
 ) -> Result<Vec<RenewalWithReport>, InvalidField> {
@@ -242,7 +244,6 @@ pub fn renewals_from_proto(
         .collect()
 }
 
-/// A renewal for the wire.
 pub fn renewal_to_proto(full: &RenewalWithReport) -> v1::Renewal {
     let renewal = &full.renewal;
     v1::Renewal {
@@ -256,7 +257,6 @@ pub fn renewal_to_proto(full: &RenewalWithReport) -> v1::Renewal {
     }
 }
 
-/// What a holder says, for the wire.
 pub(super) fn holder_report_to_proto(report: &HolderReport) -> v1::HolderReport {
     let WitnessPromises { hold, rpo } = report.promises.as_deref().cloned().unwrap_or_default();
     let names = |all: &BTreeSet<InstanceName>| all.iter().map(ToString::to_string).collect();
@@ -278,7 +278,8 @@ pub(super) fn holder_report_to_proto(report: &HolderReport) -> v1::HolderReport 
     }
 }
 
-/// A watermark without its position is none. A witness without a valid name is left out, which proves less.
+/// Parses a lease holder's report. A watermark without a position and a witness with an invalid
+/// name are dropped, which only weakens what the report proves.
 fn holder_report_from_proto(report: v1::HolderReport) -> HolderReport {
     let names = |all: Vec<String>| {
         all.iter().take(MAX_INSTANCES).filter_map(|name| name.parse().ok()).collect()
@@ -309,7 +310,7 @@ fn holder_report_from_proto(report: v1::HolderReport) -> HolderReport {
     }
 }
 
-/// The answer to renewal `number` of `session`, for the wire.
+/// Builds the response to renewal `number` of `session`.
 pub fn renewal_response_to_proto(
     session: SessionId,
     number: RenewalNumber,
@@ -336,7 +337,8 @@ pub fn renewal_response_to_proto(
     renewed
 }
 
-/// An answer of the wire; `None` for an outcome this version does not know: it extends nothing.
+/// Parses the response to a renewal. Returns `None` for an outcome that this release does not know,
+/// so that it extends no lease.
 pub fn renewal_response_from_proto(
     renewed: &v1::Renewed,
 ) -> Option<(SessionId, RenewalNumber, RenewalReply)> {
@@ -358,20 +360,22 @@ pub fn renewal_response_from_proto(
     Some((SessionId(renewed.session), number, answer))
 }
 
-/// What only the answering node knows of a session that holds or waits.
+/// Details of a leading or queued session that the responding coordinator adds to an election's
+/// row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ElectionSessionDetails {
-    /// `<role>/<name>` of its owner.
+    /// The session's owner, as `<role>/<name>`.
     pub owner: String,
-    /// As it was opened.
+    /// The label with which the session was opened.
     pub label: String,
-    /// In milliseconds.
     pub ttl_ms: u64,
-    /// Highest grant a renewal of it has named (C8).
+    /// The highest grant that the session has confirmed in a renewal, under the grant confirmation
+    /// rule (C8).
     pub known_grant: Revision,
 }
 
-/// An election for the wire. `name_holder`: whether this node may name its holder (C3).
+/// Converts an election. `name_holder` is true if the bounded staleness rule (C3) allows this
+/// coordinator to advertise the holder.
 pub fn election_to_proto(
     name: &ElectionName,
     row: &Election,
@@ -418,16 +422,16 @@ fn candidate_to_proto(
     }
 }
 
-/// What a campaign was answered.
+/// The result of a campaign request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CampaignOutcome {
-    /// The caller leads under this epoch, once a renewal that names it is acknowledged.
+    /// The caller leads under this epoch, as soon as a renewal that includes the grant is
+    /// acknowledged.
     Granted(Epoch),
-    /// The caller waits; so many come first.
+    /// The caller is queued behind this many candidates.
     Queued(u32),
 }
 
-/// The answer to a campaign.
 pub fn campaign_outcome_from_proto(response: &v1::CampaignResponse) -> CampaignOutcome {
     match response.epoch {
         Some(epoch) => CampaignOutcome::Granted(super::common::epoch_from_proto(epoch)),

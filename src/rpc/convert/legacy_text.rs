@@ -1,15 +1,18 @@
-//! The sentences of a node or an agent that a client reads. [`super::warnings`] has those of older nodes.
+//! Recognizes fixed phrases in messages from coordinators and agents. [`super::warnings`] does the
+//! same for the warnings of older coordinators.
 //!
-//! Each function serves a sender that has no code for its fact: an older release, or an agent whose
-//! text is stored in the Raft log. The words below are therefore frozen. A new fact gets a code.
+//! These senders provide no reason code, either because they run an older release or because the
+//! agent's text is stored in the Raft log. The phrases must therefore never change. Use a reason
+//! code for anything new.
 
 use crate::pb::v1;
 
-/// Begins the detail of the condition by which an agent in a pod says why its fencer is weak.
+/// Prefix of the condition detail in which an agent in a pod explains why its fencer cannot
+/// guarantee to kill PostgreSQL when the lease expires.
 pub const WEAK_FENCER_PREFIX: &str = "the fencer is weak: ";
 
-/// Splits an approval request without a code into its obstacles and its likely loss. It has the
-/// recorded sentence of `ask_promotion` or `ask_despite_freeze`.
+/// Splits the text of an approval request that has no reason code into its obstacles and its likely
+/// data loss. The text has the recorded wording of `ask_promotion` or `ask_despite_freeze`.
 pub fn split_approval_text(question: &str) -> (&str, &str) {
     let (text, likely) = question.split_once('?').unwrap_or((question, ""));
     (text.split_once(", though ").map_or(text, |it| it.1), likely)
@@ -20,7 +23,8 @@ pub fn advises_partitions_add(site: &v1::PairSite) -> bool {
     site.problem.contains("partitions add")
 }
 
-/// Whether a restart, reload or reinit has ended well. Any other end is the reason of its abort.
+/// True if a restart, reload or reinit succeeded. Any other non-empty value of `end` is the reason
+/// why it was aborted.
 pub fn is_done(work: &v1::Work) -> bool {
     work.end == "done"
 }

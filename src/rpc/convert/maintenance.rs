@@ -1,4 +1,5 @@
-//! Settings of services and work on their instances.
+//! Converts PostgreSQL settings and maintenance work (restarts, reloads and reinits) to and from
+//! protobuf.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,10 @@ use crate::pb::v1;
 
 pub use regent_core::agent::messages::InstructedSettings;
 
-/// A question to an agent: whether PostgreSQL would take these settings.
+/// A request for an agent to check whether PostgreSQL would accept these settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SettingsCheck {
-    /// The answer repeats it.
+    /// A request number, which the response repeats.
     pub number: u64,
     /// The parameters of the instance.
     pub parameters: Parameters,
@@ -26,14 +27,15 @@ pub struct SettingsCheck {
     pub ident: Vec<String>,
 }
 
-/// The answer.
+/// An agent's response to a `SettingsCheck`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SettingsCheckResult {
-    /// Of the question.
+    /// The number of the request.
     pub number: u64,
-    /// What PostgreSQL refuses: the name of a parameter or `access[N]`, and why.
+    /// The settings that PostgreSQL rejects, each as a parameter name or `access[N]`, with the
+    /// reason.
     pub problems: Vec<(String, String)>,
-    /// Why it could not be asked; empty: it was.
+    /// The reason why the check could not run, or empty if it ran.
     pub unchecked: String,
 }
 
@@ -53,7 +55,6 @@ fn access_to_proto(access: &Option<Vec<String>>) -> Option<v1::AccessRules> {
     access.clone().map(|lines| v1::AccessRules { lines })
 }
 
-/// Settings for the wire.
 pub fn settings_to_proto(settings: &ServiceSettings) -> v1::PostgresSettings {
     let one = |(name, own): (&InstanceName, &InstanceSettings)| v1::InstanceSettings {
         instance: name.to_string(),
@@ -69,10 +70,10 @@ pub fn settings_to_proto(settings: &ServiceSettings) -> v1::PostgresSettings {
     }
 }
 
-/// Settings of the wire. Whether they make sense is judged by the core.
+/// Parses PostgreSQL settings. The core validates their meaning later.
 ///
 /// # Errors
-/// [`Invalid`] names the instance.
+/// [`InvalidField`] if an instance name is malformed.
 pub fn settings_from_proto(
     settings: v1::PostgresSettings,
 ) -> Result<ServiceSettings, InvalidField> {
@@ -91,7 +92,7 @@ pub fn settings_from_proto(
     })
 }
 
-/// A kind of work for the wire: its name, `in_place`, `discard`.
+/// Returns the protobuf fields `kind`, `in_place` and `discard` for a kind of maintenance work.
 pub fn work_kind_to_proto(kind: MaintenanceKind) -> (v1::work::Kind, bool, bool) {
     match kind {
         MaintenanceKind::Restart { in_place } => (v1::work::Kind::Restart, in_place, false),
@@ -100,10 +101,10 @@ pub fn work_kind_to_proto(kind: MaintenanceKind) -> (v1::work::Kind, bool, bool)
     }
 }
 
-/// A kind of work of the wire.
+/// Parses a kind of maintenance work.
 ///
 /// # Errors
-/// [`Invalid`] for one that is not set or not known.
+/// [`InvalidField`] if the kind is unset or unknown.
 pub fn work_kind_from_proto(
     kind: i32,
     in_place: bool,
@@ -122,7 +123,6 @@ pub fn work_kind_from_proto(
     }
 }
 
-/// Work for the wire.
 pub fn work_to_proto(work: &MaintenanceTask) -> v1::Work {
     let names = |names: &std::collections::BTreeSet<InstanceName>| {
         names.iter().map(ToString::to_string).collect()
@@ -150,7 +150,7 @@ pub fn work_to_proto(work: &MaintenanceTask) -> v1::Work {
     }
 }
 
-/// The work of an instruction: its id and its kind.
+/// Converts the id and kind of the maintenance work in an agent's instruction.
 pub(super) fn instructed_work_to_proto(
     work: Option<(Revision, MaintenanceKind)>,
     permitted: bool,
@@ -161,7 +161,8 @@ pub(super) fn instructed_work_to_proto(
     Some(v1::Work { id: id.0, kind, in_place, discard, permitted, ..v1::Work::default() })
 }
 
-/// The same of the wire. Work that only a later release knows is none for this agent.
+/// Parses the maintenance work in an agent's instruction. Work that only a later release knows is
+/// ignored.
 pub(super) fn instructed_work_from_proto(
     work: Option<v1::Work>,
 ) -> Option<(Revision, MaintenanceKind)> {
@@ -212,7 +213,6 @@ pub(super) fn check_from_proto(check: v1::SettingsCheck) -> SettingsCheck {
     }
 }
 
-/// An agent's answer for the wire.
 pub fn check_result_to_proto(checked: &SettingsCheckResult) -> v1::SettingsChecked {
     let problem = |(name, why): &(String, String)| v1::SettingProblem {
         name: name.clone(),
@@ -225,7 +225,6 @@ pub fn check_result_to_proto(checked: &SettingsCheckResult) -> v1::SettingsCheck
     }
 }
 
-/// An agent's answer of the wire.
 pub fn check_result_from_proto(checked: v1::SettingsChecked) -> SettingsCheckResult {
     SettingsCheckResult {
         number: checked.number,
@@ -234,7 +233,7 @@ pub fn check_result_from_proto(checked: v1::SettingsChecked) -> SettingsCheckRes
     }
 }
 
-/// A question for the wire.
+/// Builds the message that asks an agent to check settings.
 pub fn settings_check_message(check: &SettingsCheck) -> v1::CoordinatorMessage {
     let message = v1::coordinator_message::Message::Check(check_to_proto(check));
     v1::CoordinatorMessage { message: Some(message) }

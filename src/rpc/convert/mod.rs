@@ -1,8 +1,8 @@
-//! Between the wire's types and the core's, both ways, one file per service.
+//! Conversions between protobuf messages and the core's types.
 //!
-//! What comes from the wire is checked here, once: a wrong field is [`Invalid`] and names itself as
-//! the request does. After this module a value is what its type says. Must never panic, whatever
-//! the bytes were.
+//! Incoming messages are validated here, once, so that other code can trust the resulting values. A
+//! bad field yields an [`InvalidField`] with the field's path in the request. The input is
+//! untrusted, so no conversion may panic.
 
 pub mod agent;
 pub mod audit;
@@ -41,20 +41,19 @@ use tonic::Status;
 
 use self::status::Refused;
 
-/// A request's field that cannot be; becomes INVALID_ARGUMENT.
+/// An invalid field in a request. It is returned as INVALID_ARGUMENT.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}; {fix}")]
 pub struct InvalidField {
-    /// As the request names it: `spec.instances[1].address`.
+    /// Path of the field in the request, such as `spec.instances[1].address`.
     pub field: String,
-    /// What is wrong with it.
+    /// Description of what is wrong with the field.
     pub problem: String,
-    /// What to do.
+    /// Advice on how to correct the field.
     pub fix: String,
 }
 
 impl InvalidField {
-    /// An [`Invalid`] of these parts.
     pub fn new(
         field: impl Into<String>,
         problem: impl Into<String>,
@@ -63,7 +62,8 @@ impl InvalidField {
         Self { field: field.into(), problem: problem.into(), fix: fix.into() }
     }
 
-    /// The same, one level further out: `address` becomes `instances[1].address`.
+    /// Prefixes the field's path with `outer`. For example, `address` becomes
+    /// `instances[1].address`.
     #[must_use]
     pub fn within(mut self, outer: &str) -> Self {
         self.field = format!("{outer}.{}", self.field);

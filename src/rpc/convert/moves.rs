@@ -1,4 +1,5 @@
-//! Moves, for the wire.
+//! Converts moves to and from protobuf. A move relocates the primaries of many services, for
+//! example out of a zone or region.
 
 use regent_core::decide::moves::plan::{self, MovePlanInput, MoveStep};
 use regent_core::decide::moves::{MoveProgress, started_operations};
@@ -13,13 +14,13 @@ use super::string_enums::StepProgress;
 use crate::pb::v1;
 use crate::pb::v1::move_wish::Kind;
 
-/// Switchovers at the same time, if a request names no number.
+/// Number of concurrent switchovers if the request does not specify one.
 const DEFAULT_PARALLELISM: u32 = 4;
 
-/// A wish from the wire.
+/// Parses the request for a move.
 ///
 /// # Errors
-/// [`Invalid`]: it names no kind, or its reason is no plain text.
+/// [`InvalidField`] if the kind is not set or the reason is not plain text.
 pub fn move_request_from_proto(wish: Option<v1::MoveWish>) -> Result<MoveRequest, InvalidField> {
     let wish = wish.unwrap_or_default();
     let kind = match wish.kind() {
@@ -43,7 +44,6 @@ pub fn move_request_from_proto(wish: Option<v1::MoveWish>) -> Result<MoveRequest
     })
 }
 
-/// A wish for the wire.
 pub fn move_request_to_proto(wish: &MoveRequest) -> v1::MoveWish {
     let MoveRequest { kind, area: Area { region, zone }, to_region, parallel, reason } =
         wish.clone();

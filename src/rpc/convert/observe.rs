@@ -1,5 +1,5 @@
-//! Observations. They are hot and come from every agent several times a second, so what is too long is
-//! shortened where it is said, and refused where it is heard.
+//! Converts agents' observations to and from protobuf. Every agent sends several per second, so
+//! their size is limited: the sender truncates oversized fields, and the receiver refuses them.
 
 use regent_core::id::Revision;
 use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
@@ -24,7 +24,7 @@ use super::role::{
 };
 use crate::pb::v1;
 
-/// An approval request names so many silent hosts of an outside primary.
+/// Maximum number of an external primary's unresponsive hosts that an approval request lists.
 const MAX_SILENT_HOSTS: usize = 4;
 
 fn without_agent_to_proto(fate: Option<AgentLossOutcome>) -> v1::observation::WithoutAgent {
@@ -37,7 +37,7 @@ fn without_agent_to_proto(fate: Option<AgentLossOutcome>) -> v1::observation::Wi
     }
 }
 
-/// A value of a later release is unknown.
+/// Returns `None` if the value is unset or comes from a later release.
 fn without_agent_from_proto(number: i32) -> Option<AgentLossOutcome> {
     use v1::observation::WithoutAgent as Wire;
     match Wire::try_from(number).ok()? {
@@ -48,8 +48,8 @@ fn without_agent_from_proto(number: i32) -> Option<AgentLossOutcome> {
     }
 }
 
-/// Text of PostgreSQL or of the system, made fit to be sent: an agent's own words must never make
-/// a node refuse what it says.
+/// Truncates text from PostgreSQL or the operating system and replaces control characters, so that
+/// the coordinator never refuses a report because of that text.
 fn sanitize_text(text: &str) -> String {
     sanitize_text_to(text, MAX_TEXT_BYTES)
 }
@@ -65,7 +65,6 @@ pub(super) fn sanitize_text_to(text: &str, max_bytes: usize) -> String {
     clean
 }
 
-/// An observation for the wire.
 pub fn observation_to_proto(seen: &Observation) -> v1::Observation {
     use v1::observation::Run as R;
     let run = match seen.run_state {
@@ -174,7 +173,7 @@ fn source_report_from_proto(it: v1::SourceReport) -> Box<SourceReport> {
     })
 }
 
-/// The times to which a service can be restored, for the wire.
+/// Converts the time ranges to which a service can be restored.
 pub fn restorable_to_proto(it: &RestorableRanges) -> v1::Restorable {
     let window =
         |(from, to): &(WallMs, WallMs)| v1::restorable::Window { from_ms: from.0, to_ms: to.0 };
@@ -254,10 +253,10 @@ fn probe_to_proto(probe: &LoginProbeResult) -> Option<v1::Probe> {
     Some(v1::Probe { outcome: Some(outcome) })
 }
 
-/// An observation of the wire.
+/// Parses an agent's observation.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn observation_from_proto(seen: v1::Observation) -> Result<Observation, InvalidField> {
     use v1::observation::Run as R;
     let run_state = match R::try_from(seen.run) {
@@ -345,11 +344,11 @@ pub fn observation_from_proto(seen: v1::Observation) -> Result<Observation, Inva
     })
 }
 
-/// Where health checks are answered, as an agent says it. It goes into configurations of routers, so
-/// nothing but an address may stand in it.
+/// Validates the address at which an agent serves health checks. It is copied into router
+/// configurations, so it must contain nothing but an address.
 ///
 /// # Errors
-/// [`Invalid`] names `check`.
+/// [`InvalidField`] for the field `check`.
 pub fn parse_health_check_address(reported: String) -> Result<String, InvalidField> {
     match reported.strip_prefix(':') {
         None if reported.is_empty() => Ok(reported),
@@ -360,7 +359,7 @@ pub fn parse_health_check_address(reported: String) -> Result<String, InvalidFie
 
 fn condition_from_proto(condition: v1::Condition) -> Result<InstanceCondition, InvalidField> {
     let kind = ConditionKind::parse(&condition.kind);
-    // An agent of release 0.3.0 does not send the field, so its sentence is the only evidence.
+    // An agent of release 0.3.0 does not send `own_commit_only`, so infer it from the detail text.
     let is_test_commit_locked = condition.own_commit_only
         || kind == ConditionKind::CommitsWait
             && condition.detail.starts_with(TEST_COMMIT_LOCKED_PREFIX);

@@ -1,4 +1,5 @@
-//! Roles, operations and facts for people: out of the core's rows. Nothing of this is read back.
+//! Converts roles, operations and observations to protobuf for display to operators. There is no
+//! reverse conversion.
 
 use regent_core::decide::facts::InstanceFact;
 use regent_core::id::{InstanceName, Revision, ServiceName, SessionId};
@@ -24,8 +25,8 @@ fn name_or_empty(name: Option<&InstanceName>) -> String {
     name.map(ToString::to_string).unwrap_or_default()
 }
 
-/// A service's role; `live` says which sessions the answering node believes live (C3), `phase` is
-/// its newest operation's.
+/// Converts a service's role. `phase` is the service's newest operation. `live` tells whether this
+/// coordinator may advertise a session as live under the bounded staleness rule (C3).
 pub fn role_to_proto(
     service: &ServiceName,
     row: &ServiceRole,
@@ -65,7 +66,7 @@ pub fn role_to_proto(
     }
 }
 
-/// What a holder said last; `None`: nothing that counts.
+/// Converts the lease holder's last recorded renewal. Returns `None` if there is none.
 pub fn last_renewal_to_proto(row: &HolderRow) -> Option<v1::LastRenewal> {
     let last = row.renewal.as_ref()?;
     Some(v1::LastRenewal {
@@ -109,7 +110,8 @@ fn instance_to_proto(
     }
 }
 
-/// A declared instance with what the log and the leader know of it.
+/// Combines an instance's declaration, its replicated state and its latest observation into one
+/// message.
 pub fn instance_view(
     declared: &InstanceSpec,
     row: Option<&InstanceRow>,
@@ -131,7 +133,6 @@ pub fn instance_view(
     }
 }
 
-/// One operation.
 pub fn operation_to_proto(
     service: &ServiceName,
     id: Revision,
@@ -177,7 +178,8 @@ pub fn operation_to_proto(
     }
 }
 
-/// "done" promises the goal.
+/// Returns the phase to display. An operation that ended without reaching its goal is shown as
+/// "missed", because "done" would imply success.
 fn phase_to_proto(row: &RoleOperation) -> String {
     if row.phase.is_finished() && row.missed_goal().is_some() {
         "missed".to_owned()
@@ -213,7 +215,7 @@ fn terms_to_proto(terms: &ApprovalTerms) -> v1::ApprovalTerms {
     }
 }
 
-/// One question, with its answers.
+/// Converts an approval request with its answer.
 pub fn approval_to_proto(approval: &Approval) -> v1::Approval {
     v1::Approval {
         id: approval.id.0,

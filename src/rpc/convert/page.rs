@@ -1,17 +1,18 @@
-//! Lists in pages, at the asking end.
+//! Client-side support for paginated list responses.
 
 use prost::Message;
 use tonic::{Response, Status};
 
 use crate::pb::v1::{self, ListElectionsResponse, ListServicesResponse};
 
-/// An answer that may be one page of several.
+/// A list response that may be one of several pages.
 pub trait PaginatedResponse: Message + Default + 'static {
     /// The request for a page.
     type Request: Message + 'static;
     /// Points `request` at the next page. False after the last page.
     fn advance(&self, request: &mut Self::Request) -> bool;
-    /// Appends the rows of the next page. An empty page ends the list, whatever it says.
+    /// Appends the rows of the next page. An empty page ends the list, even if it claims that more
+    /// rows follow.
     fn append(&mut self, page: Self);
     /// Refuses a page that cannot be the answer to `request`.
     fn check(_: &Self::Request, page: Response<Self>) -> Result<Response<Self>, Status> {
@@ -19,7 +20,8 @@ pub trait PaginatedResponse: Message + Default + 'static {
     }
 }
 
-/// Each line names the rows of an answer, its request, and how the last row leads to the next page.
+/// Implements `PaginatedResponse`. Each entry gives the response type, its field of rows, its
+/// request type, and how the last row determines the next request.
 macro_rules! listings {
     ($($answer:ident.$rows:ident of $request:ident $(by $check:ident)?: $step:expr;)+) => {$(
         impl PaginatedResponse for v1::$answer {
@@ -57,7 +59,7 @@ listings! {
 
 /// A page of a list.
 pub trait NameOrderedPage {
-    /// Whether it says that there are more, and the last name on it.
+    /// Returns whether more pages follow, and the last name on this page.
     fn end(&self) -> (bool, Option<&str>);
 }
 
@@ -74,11 +76,11 @@ impl NameOrderedPage for ListServicesResponse {
     }
 }
 
-/// The page that begins above `after`. It must have a new name if there are more rows: a caller
-/// that asks for page after page would otherwise never reach the end.
+/// Checks that a page advances beyond `after` if it claims that more rows follow. Otherwise a
+/// caller that fetches page after page would loop forever.
 ///
 /// # Errors
-/// INTERNAL when the page says that there are more rows, and has no name above `after`.
+/// INTERNAL if the page claims more rows but has no name that sorts after `after`.
 pub fn check_page_advances<P: NameOrderedPage>(
     after: &str,
     page: Response<P>,

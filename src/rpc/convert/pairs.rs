@@ -1,4 +1,4 @@
-//! Pairs, for the wire.
+//! Converts active-active pairs to and from protobuf. Each half of a pair is called a site.
 
 use regent_core::id::ServiceName;
 use regent_core::site::{LostTransactionExport, PairSide, SiteReplicationState};
@@ -12,10 +12,10 @@ use super::operation::approval_to_proto;
 use super::string_enums::{HandOverStep, OperationKind, Phase, SiteState};
 use crate::pb::v1;
 
-/// A declaration from the wire. The core judges whether it makes sense.
+/// Parses a pair's declaration. The core validates its meaning later.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn pair_spec_from_proto(spec: v1::PairSpec) -> Result<PairSpec, InvalidField> {
     let [first, second] = &spec.sites[..] else {
         return Err(InvalidField::new(
@@ -45,7 +45,6 @@ pub fn pair_spec_from_proto(spec: v1::PairSpec) -> Result<PairSpec, InvalidField
     })
 }
 
-/// A declaration for the wire.
 pub fn pair_spec_to_proto(spec: &PairSpec) -> v1::PairSpec {
     let partition = |one: &PartitionSpec| v1::PartitionSpec {
         name: one.name.to_string(),
@@ -66,7 +65,7 @@ pub fn pair_spec_to_proto(spec: &PairSpec) -> v1::PairSpec {
     }
 }
 
-/// A pair as it stands in `state`.
+/// Converts a pair with its current status in `state`.
 pub fn pair_to_proto(state: &ReplicatedState, pair: &PairRow) -> v1::Pair {
     let owner = |one: &PartitionSpec| {
         let grant = pair.grants.get(&one.name);
@@ -95,7 +94,6 @@ pub fn pair_to_proto(state: &ReplicatedState, pair: &PairRow) -> v1::Pair {
     }
 }
 
-/// One site of a pair.
 pub fn site_to_proto(state: &ReplicatedState, pair: &PairRow, side: PairSide) -> v1::PairSite {
     let (name, site) = (&pair.spec.sites[side], &pair.sites[side]);
     let other = state.roles().get(&pair.spec.sites[side.other()]).map(|role| role.epoch);
@@ -142,7 +140,8 @@ fn hand_over_to_proto(pair: &PairRow, open: &HandOver) -> v1::HandOver {
     }
 }
 
-/// A takeover, in the form of an operation with a question. `out` has the proof, or what it lacks.
+/// Represents a site takeover as an operation with an approval request. Its `out` field holds the
+/// proof that the lost site is fenced, or describes what is missing.
 pub fn takeover_to_proto(
     state: &ReplicatedState,
     pair: &PairRow,

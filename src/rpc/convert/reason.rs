@@ -1,22 +1,23 @@
-//! Converts reasons for the wire, and back.
+//! Converts reasons (a code with fields, or plain text) to and from protobuf.
 
 use regent_core::reason::{Reason, Value};
 
 use crate::pb::v1;
 use crate::pb::v1::reason_field::Value as Wire;
 
-/// A reason with its sentence. `None` for the empty one.
+/// Converts a reason together with its rendered message. Returns `None` for an empty reason.
 pub fn reason_to_proto(reason: &Reason) -> Option<v1::Reason> {
     (!reason.is_empty())
         .then(|| v1::Reason { text: reason.to_string(), ..unrendered_reason_to_proto(reason) })
 }
 
-/// Today's sentences.
+/// Renders each reason in this release's wording.
 pub fn render_reasons(reasons: &[Reason]) -> Vec<String> {
     reasons.iter().map(Reason::to_string).collect()
 }
 
-/// A code with its fields, or a text.
+/// Converts a reason's code and fields without rendering a message. A plain-text reason keeps its
+/// text.
 pub fn unrendered_reason_to_proto(reason: &Reason) -> v1::Reason {
     v1::Reason {
         code: reason.code().unwrap_or_default().to_owned(),
@@ -36,7 +37,6 @@ fn field_to_proto(name: &str, value: &Value) -> v1::ReasonField {
     v1::ReasonField { name: name.to_owned(), value: Some(value) }
 }
 
-/// A reason of the wire.
 pub fn reason_from_proto(reason: v1::Reason) -> Reason {
     if reason.code.is_empty() {
         return reason.text.into();

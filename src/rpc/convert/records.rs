@@ -1,4 +1,4 @@
-//! Converts operations and approval requests of any kind for the wire.
+//! Converts operations and approval requests of every kind to protobuf.
 
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::ReplicatedState;
@@ -14,7 +14,8 @@ use super::string_enums::Phase;
 use super::summary::losses_to_proto;
 use crate::pb::v1;
 
-/// What only the row of the family has: instances, proofs, the loss and the approval request.
+/// Returns the details that are stored only in the table for this kind of operation: instances,
+/// proofs, data loss and the approval request.
 fn operation_details(
     state: &ReplicatedState,
     service: &ServiceName,
@@ -55,7 +56,6 @@ fn operation_details(
     }
 }
 
-/// An operation of any kind.
 pub fn record_to_proto(
     state: &ReplicatedState,
     (service, id): &RecordKey,
@@ -83,7 +83,8 @@ pub fn record_to_proto(
         phase: record.stage().to_owned(),
         over: record.end.is_some(),
         end: record.end.as_ref().and_then(|end| reason_to_proto(&end.why)),
-        // A role change shows a miss as soon as it is granted, and its history ends with its own last phase.
+        // A role change reports a missed goal as soon as the new primary is granted, and has its
+        // own phase history, so both come from its details.
         missed: if is_role_change {
             details.missed.clone()
         } else {
@@ -98,7 +99,7 @@ pub fn record_to_proto(
     }
 }
 
-/// The takeover of a service that follows an outside primary, or has done so.
+/// Converts the takeover state of a service that follows, or once followed, an external primary.
 pub fn external_takeover_to_proto(
     state: &ReplicatedState,
     service: &ServiceName,
@@ -115,8 +116,8 @@ pub fn external_takeover_to_proto(
     })
 }
 
-/// An approval request, inside the operation that waits for it. A weaker policy has no operation, and gets
-/// the id of its request.
+/// Converts an approval request, wrapped in the operation that waits for it. A request to weaken a
+/// policy has no operation, so the wrapper gets the request's id.
 pub fn approval_request_to_proto(
     state: &ReplicatedState,
     request: &ApprovalRequest<'_>,

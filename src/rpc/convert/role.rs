@@ -1,4 +1,6 @@
-//! The words of a role change: positions, sync sets, directives, receipts, starts.
+//! Converts the values used in a role change to and from protobuf: WAL positions, sets of
+//! synchronous standbys, desired roles (directives), fence acknowledgements (receipts) and agent
+//! starts.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use super::common::{
 };
 use crate::pb::v1;
 
-/// What is not set means "none yet".
+/// Converts an optional epoch. A missing epoch becomes `Epoch::NONE`.
 pub(super) fn epoch_or_none(epoch: Option<v1::Epoch>) -> Epoch {
     epoch.map_or(Epoch::NONE, epoch_from_proto)
 }
@@ -30,7 +32,6 @@ pub(super) fn check_max_len(field: &str, count: usize, most: usize) -> Result<()
     Ok(())
 }
 
-/// A position for the wire.
 pub fn position_to_proto(position: &Position) -> v1::Position {
     v1::Position {
         epoch: Some(epoch_to_proto(position.epoch)),
@@ -39,7 +40,6 @@ pub fn position_to_proto(position: &Position) -> v1::Position {
     }
 }
 
-/// A position of the wire.
 pub fn position_from_proto(position: v1::Position) -> Position {
     Position {
         epoch: epoch_or_none(position.epoch),
@@ -48,18 +48,16 @@ pub fn position_from_proto(position: v1::Position) -> Position {
     }
 }
 
-/// A directive's number for the wire.
 pub fn directive_number_to_proto(number: DirectiveNumber) -> v1::DirectiveNumber {
     v1::DirectiveNumber { epoch: Some(epoch_to_proto(number.epoch)), revision: number.revision.0 }
 }
 
-/// A directive's number; not set: none yet.
+/// Parses a directive number. A missing value means that no directive has been issued yet.
 pub fn directive_number_from_proto(number: Option<v1::DirectiveNumber>) -> DirectiveNumber {
     let Some(number) = number else { return DirectiveNumber::default() };
     DirectiveNumber { epoch: epoch_or_none(number.epoch), revision: Revision(number.revision) }
 }
 
-/// A sync set for the wire.
 pub fn sync_set_to_proto(set: &SyncSet) -> v1::SyncSet {
     v1::SyncSet {
         epoch: Some(epoch_to_proto(set.epoch)),
@@ -69,10 +67,10 @@ pub fn sync_set_to_proto(set: &SyncSet) -> v1::SyncSet {
     }
 }
 
-/// A sync set of the wire.
+/// Parses a set of synchronous standbys.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn sync_set_from_proto(field: &str, set: v1::SyncSet) -> Result<SyncSet, InvalidField> {
     check_max_len(&format!("{field}.members"), set.members.len(), MAX_INSTANCES)?;
     let members = set.members.iter().enumerate();
@@ -83,7 +81,6 @@ pub fn sync_set_from_proto(field: &str, set: v1::SyncSet) -> Result<SyncSet, Inv
     Ok(SyncSet { epoch, revision, members, k: set.k })
 }
 
-/// A directive for the wire.
 pub fn directive_to_proto(directive: &Directive) -> v1::Directive {
     use v1::directive::Order as O;
     let order = match &directive.order {
@@ -108,10 +105,10 @@ pub fn directive_to_proto(directive: &Directive) -> v1::Directive {
     }
 }
 
-/// A directive of the wire.
+/// Parses the desired role that the coordinators send to an agent.
 ///
 /// # Errors
-/// [`Invalid`] for an order that this version does not know: an agent must not guess.
+/// [`InvalidField`] for a role that this release does not know, because an agent must not guess.
 pub fn directive_from_proto(
     field: &str,
     directive: v1::Directive,
@@ -165,7 +162,6 @@ pub fn directive_from_proto(
     Ok(Directive { epoch, revision, order })
 }
 
-/// What a receipt proves, for the wire.
 pub const fn proof_to_proto(proof: FenceAckKind) -> v1::receipt::Proof {
     match proof {
         FenceAckKind::Detached => v1::receipt::Proof::Detached,
@@ -175,7 +171,7 @@ pub const fn proof_to_proto(proof: FenceAckKind) -> v1::receipt::Proof {
     }
 }
 
-/// What a receipt proves; `None` when it is not set or not known.
+/// Parses the kind of proof in a fence acknowledgement. Returns `None` if it is unset or unknown.
 pub fn proof_from_proto(proof: i32) -> Option<FenceAckKind> {
     use v1::receipt::Proof as P;
     match P::try_from(proof).ok()? {
@@ -187,7 +183,8 @@ pub fn proof_from_proto(proof: i32) -> Option<FenceAckKind> {
     }
 }
 
-/// A receipt for the wire. Whose it is the stream says.
+/// Converts a fence acknowledgement. The instance is omitted, because the stream identifies the
+/// sender.
 pub fn receipt_to_proto(receipt: &Receipt) -> v1::Receipt {
     v1::Receipt {
         fence: receipt.fence.0,
@@ -201,10 +198,10 @@ pub fn receipt_to_proto(receipt: &Receipt) -> v1::Receipt {
     }
 }
 
-/// A receipt of `instance`.
+/// Parses a fence acknowledgement from `instance`.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn receipt_from_proto(
     field: &str,
     instance: &InstanceName,
@@ -229,7 +226,6 @@ pub fn receipt_from_proto(
     })
 }
 
-/// What a data directory is, for the wire.
 pub fn data_identity_to_proto(data: &DataIdentity) -> v1::DataIdentity {
     v1::DataIdentity {
         system: data.system,
@@ -240,7 +236,6 @@ pub fn data_identity_to_proto(data: &DataIdentity) -> v1::DataIdentity {
     }
 }
 
-/// What a data directory is.
 pub fn data_identity_from_proto(data: v1::DataIdentity) -> DataIdentity {
     DataIdentity {
         system: data.system,
@@ -251,7 +246,6 @@ pub fn data_identity_from_proto(data: v1::DataIdentity) -> DataIdentity {
     }
 }
 
-/// A start for the wire.
 pub fn agent_start_to_proto(start: &AgentStart) -> v1::AgentStart {
     v1::AgentStart {
         session: start.session.0,
@@ -265,10 +259,10 @@ pub fn agent_start_to_proto(start: &AgentStart) -> v1::AgentStart {
     }
 }
 
-/// A start of the wire.
+/// Parses the details that an agent registers when it starts.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn agent_start_from_proto(
     field: &str,
     start: Option<v1::AgentStart>,
@@ -293,10 +287,11 @@ pub fn agent_start_from_proto(
     })
 }
 
-/// The epoch and set of a `Covered`.
+/// Parses a primary's report that its WAL is replicated to a new set of synchronous standbys.
+/// Returns the epoch and the revision of the set.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn covered_from_proto(
     field: &str,
     covered: v1::Covered,
@@ -305,10 +300,11 @@ pub fn covered_from_proto(
     Ok((epoch, Revision(require_positive(&format!("{field}.set"), covered.set)?)))
 }
 
-/// Epoch, timeline and switch position of a `Promoted`.
+/// Parses the report of a promotion. Returns the epoch, the new timeline and the LSN of the
+/// timeline switch.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn promoted_from_proto(
     field: &str,
     promoted: v1::Promoted,

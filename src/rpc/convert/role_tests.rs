@@ -1,4 +1,5 @@
-//! What agents and nodes say to each other: round trips, and what is refused.
+//! Tests the protobuf conversion of messages between agents and coordinators: round trips, and the
+//! rejection of invalid messages.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Routes, for the wire.
+//! Converts a service's read and write routes to protobuf.
 
 use regent_core::id::{Epoch, Locality};
 use regent_core::route::near::{self, Distance, ReadTier};
@@ -7,7 +7,7 @@ use regent_core::route::table::{NoWriteRouteReason, RouteEndpoint, Routes, Write
 use super::common::{epoch_to_proto, locality_to_proto};
 use crate::pb::v1;
 
-/// The routes as a client at `client` sees them.
+/// Converts the routes, grouping the read endpoints by their distance from the locality `client`.
 pub fn routes_to_proto(routes: &Routes, client: &Locality) -> v1::Routes {
     let (write, closed, holds) = match &routes.write {
         WriteRoute::To(endpoint) => (Some(endpoint_to_proto(endpoint)), String::new(), false),

@@ -1,5 +1,5 @@
-//! Times and destinations that windows and drills share. A time zone is looked up here, once, and goes into
-//! the log as a table of offsets.
+//! Converts the weekly schedules and switchover destinations that windows and drills share. A time
+//! zone is resolved once, here, and is stored in the Raft log as a table of UTC offsets.
 
 use jiff::Timestamp;
 use regent_core::calendar::{
@@ -13,10 +13,10 @@ use super::InvalidField;
 use super::common::{instance_name, parse_text};
 use crate::pb::v1;
 
-/// A zone by its name; an empty one is UTC.
+/// Looks up a time zone by name. An empty name means UTC.
 ///
 /// # Errors
-/// There is no such zone.
+/// The time zone does not exist.
 pub fn time_zone(name: &str) -> Result<jiff::tz::TimeZone, InvalidField> {
     jiff::tz::TimeZone::get(if name.is_empty() { "UTC" } else { name }).map_err(|_| {
         InvalidField::new(
@@ -53,10 +53,10 @@ fn parse_minute_of_day(field: &str, given: &str) -> Result<u32, InvalidField> {
     }
 }
 
-/// Hours of each week.
+/// Parses a weekly schedule: weekdays, a range of hours and a time zone.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn weekly_from_proto(weekly: &v1::Weekly, now: WallMs) -> Result<WindowSchedule, InvalidField> {
     let mut days = 0;
     for name in &weekly.days {

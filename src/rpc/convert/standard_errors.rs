@@ -1,8 +1,10 @@
-//! Details of a refused call as clients of other languages read them: an encoded `google.rpc.Status`.
+//! Encodes the details of a refused call as a `google.rpc.Status`, the form that clients in other
+//! languages expect.
 //!
-//! gRPC reserves `grpc-status-details-bin` for that message, and grpc-go since 1.59 reports INTERNAL, which
-//! no client retries, where anything else is in it. Regent's own clients got a bare `regent.v1.Refused` from
-//! the beginning, so callers that use tonic still do (see [`wants_standard`]).
+//! gRPC reserves `grpc-status-details-bin` for that message. If it contains anything else, grpc-go
+//! 1.59 and later report INTERNAL, which no client retries. Regent's own clients have always
+//! received a bare `regent.v1.Refused`, so callers that use tonic still do (see
+//! [`wants_standard`]).
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,11 +16,11 @@ use crate::pb::v1;
 
 /// The domain of the reasons in `google.rpc.ErrorInfo`.
 pub const DOMAIN: &str = "regent";
-/// Names the type of a message in an `Any`.
+/// Prefix of the type URL of a message in an `Any`.
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 const REFUSED_TYPE_URL: &str = "type.googleapis.com/regent.v1.Refused";
 
-/// Whether a caller with this `user-agent` reads details as gRPC defines them.
+/// True if a caller with this `user-agent` expects error details in the standard gRPC form.
 pub fn wants_standard(user_agent: &[u8]) -> bool {
     const TONIC: &[u8] = b"tonic/";
     !user_agent.windows(TONIC.len()).any(|part| part == TONIC)
@@ -31,10 +33,11 @@ fn pack_any(name: &str, message: &impl Message) -> prost_types::Any {
     }
 }
 
-/// The details of `status` for such a caller. `None`: it has none that need another form.
+/// Re-encodes the details of `status` as a `google.rpc.Status`. Returns `None` if it has no Regent
+/// details.
 pub fn encode_standard_details(status: &Status) -> Option<Bytes> {
     let refused = Refused::from_status(status)?;
-    // In capitals, as the reasons of other services are.
+    // Use upper case, which is the convention for `ErrorInfo` reasons.
     let reason = refused.rule.to_uppercase();
     let mut metadata = std::collections::HashMap::new();
     let mut say = |name: &str, value: &str| {

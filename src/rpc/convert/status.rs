@@ -1,8 +1,8 @@
-//! What a refused call looks like on the wire, and reading it back.
+//! Builds and parses the gRPC status of a refused call.
 //!
-//! The details of the status are an encoded `regent.v1.Refused`, so that a client can follow a
-//! leader hint and a person gets the rule's name and a hint. Clients of other languages get them as
-//! [`super::standard`] writes them.
+//! The status details are an encoded `regent.v1.Refused`, so that a client can follow a redirect to
+//! the Raft leader, and an operator sees the rule's name and a hint. [`super::standard_errors`]
+//! re-encodes them for clients in other languages.
 
 use std::time::Duration;
 
@@ -18,25 +18,26 @@ use super::reason::{reason_from_proto, unrendered_reason_to_proto};
 use super::standard_errors;
 use crate::pb::v1;
 
-/// Names of the rules that are not the core's.
+/// Names of the refusal rules that are defined outside the core's state machine.
 pub mod rule {
-    /// The node has no leader's authority; the details say where the leader is, if known.
+    /// This coordinator is not the Raft leader. The details contain the leader's address, if known.
     pub const NOT_LEADER: &str = "not_leader";
-    /// Too much is under way; try again later.
+    /// Too many requests are in progress. Try again later.
     pub const OVERLOADED: &str = "overloaded";
     /// The disk is full or failing.
     pub const STORAGE: &str = "storage";
-    /// No answer in time; what was asked may still happen.
+    /// The request timed out, but may still take effect.
     pub const OUTCOME_UNKNOWN: &str = "outcome_unknown";
-    /// The right is missing.
+    /// The caller lacks the required permission.
     pub const NOT_ALLOWED: &str = "not_allowed";
-    /// The certificate names no principal.
+    /// The caller's TLS certificate contains no principal.
     pub const NO_IDENTITY: &str = "no_identity";
-    /// A watch asked to go on at a revision that is no longer kept, or of another incarnation.
+    /// A watch tried to resume at a revision that was compacted or belongs to another cluster
+    /// incarnation.
     pub const COMPACTED: &str = "compacted";
-    /// A watcher did not keep up and was cut off; it may go on where it stopped.
+    /// A watcher fell behind and was disconnected. It may resume where it stopped.
     pub const SLOW_WATCHER: &str = "slow_watcher";
-    /// This node is stopping or not ready yet.
+    /// This coordinator is shutting down or not ready yet.
     pub const NOT_READY: &str = "not_ready";
 }
 
@@ -45,34 +46,33 @@ pub mod rule {
 pub struct Refused {
     /// Name of the rule: [`Rejection::rule`] or one of [`rule`].
     pub rule: String,
-    /// Where the leader is, if the answering node knows.
+    /// The Raft leader, if the responding coordinator knows it.
     pub leader: Option<Leader>,
-    /// Do not try again before this; `None`: no advice.
+    /// How long to wait before retrying, or `None` if there is no recommendation.
     pub retry_after: Option<Duration>,
-    /// The field that is wrong; empty if it is not about one.
+    /// The invalid field, or empty if the refusal does not concern a field.
     pub field: String,
-    /// What to do.
+    /// Advice on how to resolve the refusal.
     pub hint: String,
     /// The refusal as a code with fields; `None` if the replicated state has not seen the call.
     pub reason: Option<Reason>,
 }
 
-/// A leader, as another node sees it.
+/// The Raft leader, as known to another coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// Its id.
     pub node: NodeId,
-    /// Its `host:port`.
+    /// The leader's `host:port`.
     pub address: String,
 }
 
 impl Refused {
-    /// A refusal by `rule`, nothing else known.
+    /// Creates a refusal by `rule` with no further details.
     pub fn of(rule: &str) -> Self {
         Self { rule: rule.to_owned(), ..Self::default() }
     }
 
-    /// Makes it a status.
+    /// Builds a gRPC status that has this refusal as its details.
     pub fn into_status(self, code: Code, message: impl Into<String>) -> Status {
         Status::with_details(code, message, Bytes::from(self.into_message().encode_to_vec()))
     }
@@ -94,12 +94,13 @@ impl Refused {
         }
     }
 
-    /// Reads the details of a status; `None` when they are not ours.
+    /// Parses the details of a status. Returns `None` if they do not come from Regent.
     pub fn from_status(status: &Status) -> Option<Self> {
         if status.details().is_empty() {
             return None;
         }
-        // A status begins with a number where this message has a text: neither is taken for the other.
+        // The two encodings cannot be confused, because the first field of `google.rpc.Status` is a
+        // number and that of `Refused` is a string.
         let details = v1::Refused::decode(status.details()).ok();
         let details = details.or_else(|| standard_errors::refused_from_proto(status.details()))?;
         if details.rule.is_empty() {
@@ -172,7 +173,8 @@ pub fn rejected(rejection: &Rejection) -> Status {
         .into_status(code, rejection.to_string())
 }
 
-/// The role has the right, and a binding withholds the resource. PERMISSION_DENIED.
+/// Returns PERMISSION_DENIED for a caller whose role has the permission, but whose binding excludes
+/// the resource.
 fn not_bound(rejection: &Rejection) -> Status {
     let (why, hint) = match rejection {
         Rejection::Invalid { problem, fix, .. } => (problem.clone(), fix.to_string()),
@@ -183,7 +185,8 @@ fn not_bound(rejection: &Rejection) -> Status {
         .into_status(Code::PermissionDenied, message)
 }
 
-/// This node does not lead; `leader` is where to go. UNAVAILABLE.
+/// Returns UNAVAILABLE because this coordinator is not the Raft leader, with a redirect to `leader`
+/// if it is known.
 pub fn not_leader(leader: Option<Leader>, retry_after: Duration) -> Status {
     let message = match &leader {
         Some(leader) => {
@@ -191,57 +194,57 @@ pub fn not_leader(leader: Option<Leader>, retry_after: Duration) -> Status {
         }
         None => "there is no leader at the moment".to_owned(),
     };
-    // With a hint there is nothing to wait for.
+    // If the leader is known, the client can retry there without waiting.
     let retry_after = leader.is_none().then_some(retry_after);
     Refused { leader, retry_after, ..Refused::of(rule::NOT_LEADER) }
         .into_status(Code::Unavailable, message)
 }
 
-/// The node cannot do it now and did not: try again, here or elsewhere. UNAVAILABLE.
+/// Returns UNAVAILABLE: the request was not executed, and may be retried on any coordinator.
 pub fn unavailable(rule: &str, message: impl Into<String>, retry_after: Duration) -> Status {
     Refused { retry_after: Some(retry_after), ..Refused::of(rule) }
         .into_status(Code::Unavailable, message)
 }
 
-/// No answer in time; what was asked may still happen. DEADLINE_EXCEEDED.
+/// Returns DEADLINE_EXCEEDED: the request timed out, but may still take effect.
 pub fn outcome_unknown(message: impl Into<String>) -> Status {
     Refused::of(rule::OUTCOME_UNKNOWN).into_status(Code::DeadlineExceeded, message)
 }
 
-/// Too much is under way. RESOURCE_EXHAUSTED with advice when to come back.
+/// Returns RESOURCE_EXHAUSTED with a retry delay, because too many requests are in progress.
 pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Status {
     Refused { retry_after: Some(retry_after), ..Refused::of(rule::OVERLOADED) }
         .into_status(Code::ResourceExhausted, message)
 }
 
-/// A bound is reached; coming back later does not help by itself. RESOURCE_EXHAUSTED.
+/// Returns RESOURCE_EXHAUSTED for a limit that waiting alone will not lift.
 pub fn quota(rule: &str, message: impl Into<String>) -> Status {
     Refused::of(rule).into_status(Code::ResourceExhausted, message)
 }
 
-/// A rule says no. FAILED_PRECONDITION.
+/// Returns FAILED_PRECONDITION for a request that `rule` forbids.
 pub fn refused(rule: &str, message: impl Into<String>, hint: impl Into<String>) -> Status {
     Refused { hint: hint.into(), ..Refused::of(rule) }
         .into_status(Code::FailedPrecondition, message)
 }
 
-/// A watch cannot go on where it asked: begin with a snapshot. OUT_OF_RANGE.
+/// Returns OUT_OF_RANGE: the watch cannot resume at its position, and must restart with a snapshot.
 pub fn compacted(message: impl Into<String>) -> Status {
     Refused { hint: "restart the watch from revision 0".to_owned(), ..Refused::of(rule::COMPACTED) }
         .into_status(Code::OutOfRange, message)
 }
 
-/// The right is missing. PERMISSION_DENIED.
+/// Returns PERMISSION_DENIED for a caller that lacks the required permission.
 pub fn not_allowed(message: impl Into<String>) -> Status {
     Refused::of(rule::NOT_ALLOWED).into_status(Code::PermissionDenied, message)
 }
 
-/// The certificate names no principal. UNAUTHENTICATED.
+/// Returns UNAUTHENTICATED for a TLS certificate that contains no principal.
 pub fn no_identity(message: impl Into<String>) -> Status {
     Refused::of(rule::NO_IDENTITY).into_status(Code::Unauthenticated, message)
 }
 
-/// There is no such thing. NOT_FOUND.
+/// Returns NOT_FOUND for the resource of kind `what` called `name`.
 pub fn not_found(what: &str, name: &str) -> Status {
     let rejection = Rejection::NotFound { what: what.to_owned(), name: name.to_owned() };
     rejected(&rejection)

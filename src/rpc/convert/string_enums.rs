@@ -1,8 +1,8 @@
-//! States that travel as words, read into enums.
+//! Enums for the states that protobuf messages carry as strings.
 //!
-//! The wire has strings, so that a client can show the word of a later release. Code matches on the
-//! accessor that has the name of the field. An empty or unknown word is `Other`, or `None`
-//! for an enum of the core.
+//! The messages use strings so that a client can display a value from a later release. Code should
+//! match on the accessor method that has the same name as the field. An empty or unknown string
+//! becomes `Other`, or `None` for an enum of the core.
 
 pub use regent_core::cutover::CutoverPhase as CutoverStage;
 use regent_core::decide::roles::verdict::PrimaryVerdict;
@@ -17,9 +17,9 @@ use super::topology::lifecycle_name;
 use crate::pb::v1;
 use crate::pb::v1::service_health as health;
 
-/// An enum that travels as a word.
+/// An enum that protobuf messages carry as a string.
 pub trait StringEnum {
-    /// The value that `word` names.
+    /// Parses the string form of the enum.
     fn from_proto_str(word: &str) -> Self;
 }
 
@@ -62,14 +62,14 @@ impl StringEnum for Option<ServiceLifecycle> {
     }
 }
 
-/// Defines enums for words that no single enum of the core has.
+/// Defines enums for string fields whose values match no single enum of the core.
 macro_rules! of_wire {
     ($($(#[$doc:meta])+ $name:ident { $($value:ident = $word:literal,)+ })+) => {$(
         $(#[$doc])+
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum $name {
             $(#[doc = concat!("`", $word, "`")] $value,)+
-            /// An empty word, or one of a later release.
+            /// An empty string, or a value from a later release.
             Other,
         }
 
@@ -88,7 +88,8 @@ macro_rules! of_wire {
 }
 
 of_wire! {
-    /// The cause of a role change or an outage, if it is no verdict and no condition.
+    /// The cause of a role change or an outage, when the cause is not a detected failure or an
+    /// instance condition.
     Cause { Operator = "operator", Switchover = "switchover", Drill = "drill", }
     /// Whether a cutover has ended, and how.
     CutoverState { Open = "open", Done = "done", GivenUp = "given-up", }
@@ -98,18 +99,18 @@ of_wire! {
         Restore = "restore", CutReplication = "cut_replication", LoseZone = "lose_zone",
         LoseRegion = "lose_region",
     }
-    /// How much a failure would lose.
+    /// How much data a failure would lose.
     ExposureKind { Nothing = "nothing", About = "about", Unknown = "unknown", NoStandby = "no-standby", }
     /// The stage of a partition's hand-over.
     HandOverStep { Checks = "checks", Shuts = "shuts", Assigned = "assigned", GivenUp = "given-up", }
-    /// A node's part in the Raft group.
+    /// A coordinator's role in the Raft group.
     NodeRole {
         Leader = "leader", Follower = "follower", Learner = "learner", Candidate = "candidate",
         Quarantined = "quarantined", Removed = "removed", Stopped = "stopped",
     }
-    /// The answer of the stop check.
+    /// The result of checking whether an instance can be stopped safely.
     Stop { Safe = "safe", Unprotected = "unprotected", Pauses = "pauses", Waits = "waits", }
-    /// The kind of an operation. A request for a weaker policy counts as one.
+    /// The kind of an operation. A request to weaken a policy is also listed as an operation.
     OperationKind {
         Failover = "failover", Switchover = "switchover", Restart = "restart", Reload = "reload",
         Reinit = "reinit", Evacuation = "evacuation", Failback = "failback", Drill = "drill",
@@ -117,7 +118,8 @@ of_wire! {
         HandOver = "hand-over", Takeover = "takeover", Verify = "verify", Policy = "policy",
         SourceTakeover = "source-takeover",
     }
-    /// The stages of operations of all kinds, and their three ends.
+    /// The phases of all kinds of operations, including the three final ones: done, missed and
+    /// given up.
     Phase {
         Prepare = "prepare", Drain = "drain", Fence = "fence", Approval = "approval", Promote = "promote",
         Repair = "repair", Running = "running", Standbys = "standbys", Primary = "primary",
@@ -126,7 +128,7 @@ of_wire! {
         Seal = "seal", Swap = "swap", Checks = "checks", Shuts = "shuts", Pledge = "pledge",
         Return = "return", Comparing = "comparing", Done = "done", Missed = "missed", GivenUp = "given-up",
     }
-    /// The state of a site's incoming stream.
+    /// The state of incoming replication at a site (one half of an active-active pair).
     SiteState {
         Unreported = "unreported", Attaching = "attaching", Streaming = "streaming", Stalled = "stalled",
         Refilling = "refilling", Lost = "lost", Alone = "alone",

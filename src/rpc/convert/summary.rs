@@ -1,4 +1,4 @@
-//! Health summaries and measured losses for the wire.
+//! Converts health summaries and measured data losses to protobuf.
 
 use regent_core::decide::forecast::NextFailover;
 use regent_core::decide::summary::{
@@ -16,7 +16,7 @@ use super::string_enums::ExposureKind;
 use crate::pb::v1;
 use crate::pb::v1::service_health as wire;
 
-/// A summary that was made at `now`.
+/// Converts a service's health summary that was computed at `now`.
 pub fn summary_to_proto(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
     let instance = |it: &InstanceSummary| wire::Instance {
         name: it.name.to_string(),
@@ -99,7 +99,7 @@ fn exposure_to_proto(exposure: LossExposure) -> wire::Exposure {
     wire::Exposure { kind: kind.into(), lag }
 }
 
-/// The losses that rewinds have measured after one operation.
+/// Returns the data losses that were measured when instances were rewound after `operation`.
 pub fn losses_to_proto(
     state: &ReplicatedState,
     service: &ServiceName,

@@ -1,4 +1,4 @@
-//! Conversions: round trips, and damaged or hostile bytes.
+//! Tests protobuf conversions with round trips, and with corrupted or arbitrary input.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,7 +1,7 @@
-//! Services: declarations in, rows out.
+//! Converts service declarations and stored services to and from protobuf.
 //!
-//! Only what a type cannot hold is refused here; whether a declaration makes sense is judged by
-//! the core's validation, which names every problem at once.
+//! This module refuses only values that the core's types cannot represent. The core validates the
+//! meaning of a declaration, and reports all its problems at once.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +21,10 @@ use super::common::{
 };
 use crate::pb::v1;
 
-/// A declaration of the wire.
+/// Parses a service declaration.
 ///
 /// # Errors
-/// [`Invalid`] names the field, `instances[1].address` for example.
+/// [`InvalidField`] identifies the bad field, for example `instances[1].address`.
 pub fn spec_from_proto(spec: v1::ServiceSpec) -> Result<ServiceSpec, InvalidField> {
     use v1::service_spec::{Engine as E, Kind as K};
     let engine = match require_known_enum("engine", E::try_from(spec.engine), spec.engine)? {
@@ -61,7 +61,6 @@ pub fn spec_from_proto(spec: v1::ServiceSpec) -> Result<ServiceSpec, InvalidFiel
     })
 }
 
-/// A declaration for the wire.
 pub fn spec_to_proto(spec: &ServiceSpec) -> v1::ServiceSpec {
     use v1::service_spec::{Engine as E, Kind as K};
     let engine = match spec.engine {
@@ -105,10 +104,10 @@ fn instance_to_proto(instance: &InstanceSpec) -> v1::InstanceSpec {
     }
 }
 
-/// A policy of the wire; what is not set takes its default.
+/// Parses a policy, and uses the default for each key that is not set.
 ///
 /// # Errors
-/// [`Invalid`] for a mode or ttl that is not set: no default suits every service.
+/// [`InvalidField`] if the mode or the TTL is not set, because no default suits every service.
 pub fn policy_from_proto(policy: &v1::Policy) -> Result<Policy, InvalidField> {
     use v1::policy as p;
     let mode = match require_known_enum("mode", p::Mode::try_from(policy.mode), policy.mode)? {
@@ -128,14 +127,15 @@ pub fn policy_from_proto(policy: &v1::Policy) -> Result<Policy, InvalidField> {
     };
     let mut read = policy_keys_from_proto(policy.clone(), mode)?;
     if mode == ReplicationMode::Lease {
-        // The default bound follows the lease. Bytes are only an estimate, and have no bound (protocol.md H).
+        // In lease mode, the default loss bound in time is derived from the TTL. The loss in bytes
+        // is only an estimate, so it has no default bound.
         read.loss_bound.max_ms = policy.loss_max_ms.unwrap_or(LossBound::default_max_ms(ttl_ms));
         read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(LossBound::ANY_BYTES);
     }
     Ok(Policy { read_weights: weights_from_proto(&policy.read_weights)?, ..read })
 }
 
-/// The times of detection, with the default for each one that is not set.
+/// Parses the failure detection timeouts, and uses the default for each one that is not set.
 pub fn detection_from_proto(times: v1::Detection) -> DetectionTimeouts {
     let message = v1::Policy { detection: Some(times), ..Default::default() };
     policy_keys_from_proto(message, ReplicationMode::Quorum)
@@ -155,7 +155,7 @@ fn policy_keys_from_proto(
         if let KeyKind::Optional(_, add) = key.kind {
             add(&mut policy);
         }
-        // A refusal names the field of the message, which for these differs from the key.
+        // An error must name the protobuf field, which for these keys differs from the key's name.
         let name = match key.name {
             "loss_bound.on_violation" => "loss_on_violation",
             "sync_scope" => "placement.sync_scope",
@@ -199,7 +199,7 @@ pub(super) fn approvals_to_proto(rules: &ApprovalPolicy) -> v1::Approvals {
     v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms, explicit_fence_waiver }
 }
 
-/// A policy for the wire; everything is set.
+/// Converts a policy, with every default written out.
 pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
     let weights = policy.read_weights.0.iter().map(|(name, it)| (name.to_string(), *it));
     let mut message = v1::Policy { read_weights: weights.collect(), ..Default::default() };
@@ -225,8 +225,8 @@ pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
     message
 }
 
-/// The keys of a message, for output. It refuses nothing, because a node may be of another release.
-/// `None`: the key or the table is not set.
+/// Returns a policy message's keys and values for display. It never fails, because the coordinator
+/// may run a different release. A value is `None` if the key or its table is not set.
 pub fn policy_display_values(
     mut message: v1::Policy,
 ) -> Vec<(&'static PolicyKey, Option<KeyValue>)> {
@@ -235,7 +235,8 @@ pub fn policy_display_values(
             return key.path().0.is_empty().then_some((key, None));
         }
         let field = field_for_key(&mut message, key)?;
-        // Output has the default for these keys when an older node omits them, and `null` for others.
+        // If an older coordinator omits these keys, the output shows their defaults. Other missing
+        // keys are shown as `null`.
         let shows_default = matches!(key.path(), ("detection", _) | (_, "tier" | "needed"));
         let unset = match field {
             PolicyProtoField::Word(_, unknown) => Some(KeyValue::Text(unknown.to_owned())),
@@ -246,7 +247,7 @@ pub fn policy_display_values(
     POLICY_KEYS.iter().filter_map(shown).collect()
 }
 
-/// A field of the message `Policy`.
+/// A mutable reference to a field of the protobuf message `Policy`.
 enum PolicyProtoField<'a> {
     Number(&'a mut u64),
     MaybeNumber(&'a mut Option<u64>),
@@ -255,12 +256,13 @@ enum PolicyProtoField<'a> {
     Flag(&'a mut bool),
     Text(&'a mut String),
     List(&'a mut Vec<String>),
-    /// An enum that numbers the key's words from 1, and the word that output has for any other number.
+    /// A protobuf enum that numbers the key's allowed values from 1, with the text to display for
+    /// any other number.
     Word(&'a mut i32, &'static str),
 }
 
 impl PolicyProtoField<'_> {
-    /// `None`: the field is not set, or has an unknown number of an enum.
+    /// Returns the field's value, or `None` if it is not set or is an unknown enum number.
     fn get(&self, key: &PolicyKey) -> Option<KeyValue> {
         Some(match self {
             Self::Number(it) => KeyValue::Number(**it),
@@ -287,7 +289,8 @@ fn lacks_table(message: &v1::Policy, key: &PolicyKey) -> bool {
     }
 }
 
-/// The field of each key. This adds the inner message that holds the field. `None`: the key is a table.
+/// Returns the protobuf field for `key`, creating the nested message that contains it if necessary.
+/// Returns `None` if the key is a table.
 fn field_for_key<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<PolicyProtoField<'a>> {
     use PolicyProtoField::{Flag, List, MaybeNumber, MaybeSmall, Number, Small, Text, Word};
     fn get_or_create<T: Default>(inner: &mut Option<T>) -> &mut T {
@@ -353,7 +356,7 @@ fn field_for_key<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<PolicyPr
     })
 }
 
-/// A service for the wire, with its partitions.
+/// Converts a service together with its partitions.
 pub fn service_to_proto<'a>(
     service: &DeclaredService,
     partitions: impl IntoIterator<Item = (&'a str, &'a Partition)>,
@@ -385,10 +388,11 @@ fn partition_to_proto(name: &str, partition: &Partition) -> v1::Partition {
     }
 }
 
-/// A service's row of the wire; its partitions are read with [`partition_in`].
+/// Parses a service without its partitions, which [`partition_from_proto`] parses.
 ///
 /// # Errors
-/// [`Invalid`] names the field: the other side speaks another version.
+/// [`InvalidField`] identifies the bad field, which suggests that the peer runs a different
+/// release.
 pub fn service_from_proto(service: v1::Service) -> Result<DeclaredService, InvalidField> {
     let spec = service.spec.ok_or_else(|| InvalidField::new("spec", "it is not set", "set it"))?;
     Ok(DeclaredService {
@@ -402,10 +406,10 @@ pub fn service_from_proto(service: v1::Service) -> Result<DeclaredService, Inval
     })
 }
 
-/// A partition's row of the wire.
+/// Parses a partition and its name.
 ///
 /// # Errors
-/// [`Invalid`] names the field.
+/// [`InvalidField`] identifies the bad field.
 pub fn partition_from_proto(
     partition: v1::Partition,
 ) -> Result<(regent_core::id::PartitionName, Partition), InvalidField> {
@@ -423,20 +427,22 @@ pub fn partition_from_proto(
     ))
 }
 
-/// The service a request names.
+/// Parses the mandatory service declaration of a request.
 ///
 /// # Errors
-/// [`Invalid`] for a missing `spec`, else as [`spec_in`], with `spec.` before the field.
+/// [`InvalidField`] if `spec` is missing. Other errors are those of [`spec_from_proto`], with
+/// `spec.` before the field's path.
 pub fn require_spec(spec: Option<v1::ServiceSpec>) -> Result<ServiceSpec, InvalidField> {
     let spec =
         spec.ok_or_else(|| InvalidField::new("spec", "it is not set", "declare a service"))?;
     spec_from_proto(spec).map_err(|e| e.within("spec"))
 }
 
-/// A filter by name; empty means all.
+/// Parses a service name that is used as a filter. An empty name yields `None`, which means all
+/// services.
 ///
 /// # Errors
-/// [`Invalid`] names `field`.
+/// [`InvalidField`] if the name is malformed.
 pub fn service_filter(field: &str, name: &str) -> Result<Option<ServiceName>, InvalidField> {
     match name {
         "" => Ok(None),
@@ -444,7 +450,6 @@ pub fn service_filter(field: &str, name: &str) -> Result<Option<ServiceName>, In
     }
 }
 
-/// One word for a service's life.
 pub fn lifecycle_name(life: ServiceLifecycle) -> &'static str {
     match life {
         ServiceLifecycle::Declared => "declared",

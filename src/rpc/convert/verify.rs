@@ -1,4 +1,4 @@
-//! Verifications for the wire.
+//! Converts verifications, which compare the data of a service's copies, to and from protobuf.
 
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::verification::{LastRepair, Verification, VerificationOutcome};
@@ -13,13 +13,13 @@ use super::observe::sanitize_text_to;
 use super::string_enums::VerificationState;
 use crate::pb::v1;
 
-/// The keys of a verification, in the order of its differences.
+/// For each difference that a verification found, the keys of the affected rows.
 pub type DifferingRowKeys = Vec<Vec<String>>;
 
-/// The longest key in a message. With all of them an agent's answer stays small.
+/// Row keys are truncated to this length, so that an agent's response stays small.
 const MAX_KEY_BYTES: usize = 120;
 
-/// An effort of the wire; not set: the default.
+/// Parses a verification's depth and rate limit, or returns the defaults if they are not set.
 pub fn effort_from_proto(effort: Option<v1::VerifyEffort>) -> VerifyEffort {
     effort.map_or_else(VerifyEffort::default, |it| VerifyEffort {
         is_deep: it.deep,
@@ -51,7 +51,8 @@ pub(super) fn order_from_proto(order: v1::VerifyOrder) -> Result<VerifyOrder, In
     })
 }
 
-/// A name in a database can hold any character.
+/// Makes text single-line and truncates it, because the names of database objects can contain any
+/// character.
 fn sanitize_line(text: &str) -> String {
     sanitize_text_to(&text.replace(['\n', '\t'], " "), MAX_FINDING_TEXT_BYTES)
 }
@@ -142,19 +143,19 @@ pub(super) fn report_from_proto(report: v1::VerifyReport) -> Result<VerifyReport
     Ok(VerifyReport { id: Revision(report.id), subject, progress: headway })
 }
 
-/// The keys of a verification for the wire. Without keys it is the question for them.
+/// Converts the keys of a verification's differing rows. A message without keys serves as the
+/// request for them.
 pub fn keys_to_proto(id: Revision, keys: &DifferingRowKeys) -> v1::VerifyKeys {
     let key = |key: &String| sanitize_text_to(&sanitize_line(key), MAX_KEY_BYTES);
     let one = |keys: &Vec<String>| v1::DifferenceKeys { keys: keys.iter().map(key).collect() };
     v1::VerifyKeys { id: id.0, differences: keys.iter().take(MAX_LISTED).map(one).collect() }
 }
 
-/// The keys of the wire.
 pub fn keys_from_proto(keys: v1::VerifyKeys) -> DifferingRowKeys {
     keys.differences.into_iter().map(|it| it.keys).collect()
 }
 
-/// A verification for the wire, with the keys that its agent has named.
+/// Converts a verification, including the row keys that its agent reported.
 pub fn verification_to_proto(
     subject: &ServiceName,
     row: &Verification,
@@ -170,7 +171,8 @@ pub fn verification_to_proto(
             (VerificationState::Aborted, why.to_string(), None)
         }
         Some((VerificationOutcome::Finished(found), _)) => {
-            // A node of 0.2.0 may have taken the report.
+            // A coordinator of release 0.2.0 may have stored the report without filtering out busy
+            // rows.
             let found = found.clone().with_busy_rows_omitted();
             let state = match (found.difference_count, found.omission_count) {
                 (0, 0) => VerificationState::Equal,

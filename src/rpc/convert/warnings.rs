@@ -1,4 +1,5 @@
-//! A node's warnings, classified by their codes.
+//! Classifies a coordinator's warnings by their reason codes, or by their text if the coordinator
+//! is too old to send codes.
 
 use regent_core::reason::Value;
 use regent_core::role::condition::ConditionKind;
@@ -9,25 +10,25 @@ use crate::pb::v1;
 /// The subject of a warning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WarningKind {
-    /// The node's own certificate expires soon.
+    /// The coordinator's own TLS certificate expires soon.
     Certificate {
-        /// As in "expires in 9 days".
+        /// A phrase such as "expires in 9 days".
         when: String,
     },
-    /// The node's certificate authority expires soon.
+    /// The coordinator's certificate authority expires soon.
     Authority {
-        /// As in "has expired".
+        /// A phrase such as "has expired".
         when: String,
     },
     /// The certificate of a connected client expires soon.
     PeerCertificate,
     /// Conditions of instances that the health summaries show too.
     Condition,
-    /// Any other warning, also one of a later release.
+    /// Any other warning, including those that only a later release knows.
     Other,
 }
 
-/// Each warning of a node with its sentence.
+/// Returns the kind and the text of each of a coordinator's warnings.
 pub fn warnings_from_proto(node: &v1::NodeStatus) -> Vec<(WarningKind, &str)> {
     if node.warning_reasons.is_empty() {
         return node.warnings.iter().map(|it| (classify_by_text(it), it.as_str())).collect();
@@ -54,9 +55,10 @@ fn classify_by_code(warning: &v1::Reason) -> WarningKind {
     }
 }
 
-/// Classifies the warning of a node that sends no `warning_reasons`, by the frozen words of 0.2.0.
+/// Classifies a warning by the wording of release 0.2.0, for a coordinator that sends no
+/// `warning_reasons`.
 fn classify_by_text(text: &str) -> WarningKind {
-    // A condition reads `SERVICE: INSTANCE: CONDITION: DETAIL`.
+    // A condition reads `SERVICE: INSTANCE_KEYS: CONDITION: DETAIL`.
     let condition = text.split(": ").nth(2).map_or(ConditionKind::Other, ConditionKind::parse);
     if let Some(when) = text.strip_prefix("its certificate authority ") {
         WarningKind::Authority { when: when.to_owned() }

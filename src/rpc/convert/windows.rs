@@ -1,4 +1,5 @@
-//! Windows, for the wire.
+//! Converts windows (freezes, maintenance windows, scheduled switchovers and drill schedules) to
+//! and from protobuf.
 
 use regent_core::calendar::{TimeSpan, WindowSchedule};
 use regent_core::id::{InstanceName, Revision, ServiceName};
@@ -20,13 +21,14 @@ use crate::pb::v1;
 
 /// The longest time between two runs of a drill.
 const MAX_EVERY_DAYS: u32 = 366;
-/// The clocks of a caller and of a node may differ by this much before a time counts as past.
+/// A requested time may be this far in the past, to allow for clock skew between the caller and the
+/// coordinator.
 const CLOCK_SKEW_TOLERANCE_MS: u64 = 60_000;
 
-/// A window that is asked for. `primary_of` names the present primary of a service.
+/// Parses a requested window. `primary_of` returns the current primary of a service.
 ///
 /// # Errors
-/// [`Invalid`].
+/// [`InvalidField`].
 pub fn window_from_proto(
     spec: v1::WindowSpec,
     now: WallMs,
@@ -128,7 +130,7 @@ fn drill_schedule_from_proto(
     })
 }
 
-/// A window as it stands at `now`.
+/// Converts a window with its status at `now`.
 pub fn window_to_proto(id: Revision, row: &Window, now: WallMs) -> v1::Window {
     let WindowSpec { kind, selector, when, reason } = row.spec.clone();
     let ((to, to_region), override_freeze) = match &kind {

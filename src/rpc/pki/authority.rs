@@ -1,4 +1,5 @@
-//! Making and reading a CA, signing leaves. P-256 throughout: every TLS library verifies it fast.
+//! Creates and loads a CA, and signs leaf certificates. All keys use P-256, which every TLS library
+//! verifies quickly.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,24 +17,25 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use super::{PkiError, read_text};
 use crate::tls::hex;
 
-/// A certificate begins to be valid this long before it is made: the peers' clocks may be behind.
+/// A certificate's validity starts this long before it is issued, because the peers' clocks may be
+/// behind.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
-/// A pair in PEM.
+/// A certificate and its private key in PEM format.
 pub(super) struct PemKeyPair {
     pub cert_pem: String,
     pub key_pem: String,
     pub valid_for: Duration,
 }
 
-/// A CA that can sign.
+/// A CA with its signing key.
 pub(super) struct SigningAuthority {
     pub trust: String,
     issuer: Issuer<'static, KeyPair>,
     not_after: Timestamp,
 }
 
-/// Makes a CA.
+/// Generates a self-signed CA for the trust domain `trust`.
 pub(super) fn generate_ca(trust: &str, days: u32) -> Result<PemKeyPair, PkiError> {
     let mut params = CertificateParams::default();
     // Two CAs of one trust domain must have different names, or a verifier may try the wrong one.
@@ -90,14 +92,15 @@ impl SigningAuthority {
         Ok(Self { trust, issuer, not_after })
     }
 
-    /// Signs a leaf for `spiffe`, valid for `life` but never longer than the CA.
+    /// Signs a leaf certificate for `spiffe`. It is valid for `life`, but never outlives the CA.
     pub fn issue(
         &self,
         spiffe: &str,
         names: &[String],
         life: Duration,
     ) -> Result<PemKeyPair, PkiError> {
-        // A certificate that is renewed gives each address twice: see `addresses_as_names`.
+        // Remove duplicates: a renewed certificate lists each IP address twice (see
+        // `addresses_as_names`).
         let names: BTreeSet<String> = names.iter().cloned().collect();
         let mut params = CertificateParams::new(names.into_iter().collect::<Vec<_>>())?;
         params.subject_alt_names.extend(addresses_as_names(&params.subject_alt_names)?);
@@ -128,9 +131,8 @@ fn set_validity(params: &mut CertificateParams, life: Duration, latest: Timestam
     life
 }
 
-/// Each address once more, as a DNS name: libpq before 15 compares the host with DNS names alone.
-///
-/// Other verifiers skip such a name, because no DNS name ends in a number.
+/// Repeats each IP address as a DNS name, because libpq before 15 compares the host only with DNS
+/// names. Other verifiers ignore these entries, since no real DNS name ends in a number.
 fn addresses_as_names(names: &[SanType]) -> Result<Vec<SanType>, PkiError> {
     let addresses = names.iter().filter_map(|name| match name {
         SanType::IpAddress(address) => Some(address.to_string()),
@@ -139,7 +141,8 @@ fn addresses_as_names(names: &[SanType]) -> Result<Vec<SanType>, PkiError> {
     addresses.map(|address| Ok(SanType::DnsName(address.try_into()?))).collect()
 }
 
-/// X.509 allows 64 characters here; the SPIFFE URI is what counts.
+/// Returns the URI's path, truncated to the 64 characters that X.509 allows. Only the SPIFFE URI
+/// determines the identity.
 fn common_name(spiffe: &str) -> String {
     let path = spiffe.splitn(4, '/').nth(3).unwrap_or(spiffe);
     path.chars().take(64).collect()
@@ -157,7 +160,7 @@ fn uri(text: &str) -> Result<SanType, PkiError> {
     Ok(SanType::URI(text.try_into()?))
 }
 
-/// 16 random bytes, positive as DER wants it.
+/// Returns a random 16-byte serial number that is positive in DER encoding.
 fn serial() -> [u8; 16] {
     let mut serial: [u8; 16] = rand::random();
     serial[0] = serial[0] & 0x7f | 0x40;

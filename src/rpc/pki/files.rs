@@ -1,4 +1,5 @@
-//! Writing files so that a reader sees the old content or the new one, never half of it.
+//! Writes certificate and key files atomically, so that a reader sees either the old or the new
+//! content.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -9,9 +10,7 @@ use regent_files::AtomicWrite;
 
 use super::PkiError;
 
-/// Mode of a key.
 pub(super) const KEY_FILE_MODE: u32 = 0o600;
-/// Mode of a certificate.
 pub(super) const CERT_FILE_MODE: u32 = 0o644;
 
 pub(super) fn make_dir(dir: &Path) -> Result<(), PkiError> {
@@ -30,7 +29,7 @@ pub(super) fn read_text(path: &Path) -> Result<String, PkiError> {
     })
 }
 
-/// Two commands may work in one directory at the same time.
+/// Returns atomic write options that tolerate two commands working in the same directory at once.
 fn atomic(mode: u32) -> AtomicWrite {
     AtomicWrite { mode, has_concurrent_writers: true, ..AtomicWrite::PRIVATE }
 }
@@ -52,7 +51,7 @@ pub(super) fn write_over(path: &Path, text: &str, mode: u32) -> Result<(), PkiEr
     atomic(mode).replace(path, text.as_bytes()).map_err(|error| write_error(path, error))
 }
 
-/// Gives a file another name, replacing what had it.
+/// Renames a file, replacing any file at `to`.
 pub(super) fn move_over(from: &Path, to: &Path) -> Result<(), PkiError> {
     regent_files::rename(from, to).map_err(|error| write_error(to, error))
 }

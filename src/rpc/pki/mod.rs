@@ -1,15 +1,17 @@
-//! A small certificate authority for operators who have none: a directory of PEM files.
+//! A minimal certificate authority for installations that have none, stored as a directory of PEM
+//! files.
 //!
 //! ```text
-//! ca.crt ca.key          signs; keep ca.key off the nodes
-//! bundle.crt             what every process trusts (`tls.ca`)
-//! next.crt next.key      the next CA, while one is being replaced
-//! node-1.crt node-1.key  one pair per identity, spiffe://<trust>/node/1
+//! ca.crt ca.key          the signing CA; keep ca.key off the coordinators
+//! bundle.crt             the CAs that every process trusts (`tls.ca`)
+//! next.crt next.key      the new CA, during a rotation
+//! node-1.crt node-1.key  one certificate and key per identity, here spiffe://<trust>/node/1
 //! ```
-//! A CA is replaced in three steps with time between them for every process to see the files:
-//! [`rotate`] `Begin` (trust both), `Switch` (sign with the new one, reissue every leaf), `Finish`
-//! (trust the new one only). Files appear whole or not at all; keys are 0600; no key is ever
-//! overwritten unless the caller says so.
+//!
+//! [`rotate`] replaces a CA in three steps, and every process must load the files between them:
+//! `Begin` (trust both CAs), `Switch` (sign with the new CA and reissue every leaf) and `Finish`
+//! (trust only the new CA). Files are written atomically. Keys have mode 0600, and are overwritten
+//! only at the caller's request.
 
 mod authority;
 mod files;
@@ -27,68 +29,56 @@ pub use rotate::{CaRotationResult, CaRotationStep, rotate};
 use authority::SigningAuthority;
 use files::{read_text, write_new, write_over};
 
-/// How long a CA is valid: ten years.
+/// Validity of a CA certificate in days (ten years).
 pub const CA_DAYS: u32 = 3_650;
-/// How long a leaf is valid by default.
+/// Default validity of a leaf certificate in days.
 pub const LEAF_DAYS: u32 = 365;
 
-/// Why something was not done. The message says what to do.
+/// An error from a certificate authority command. The message explains how to resolve it.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file could not be read or written.
     #[error("cannot {what} {}", path.display())]
     File {
-        /// "read", "write", ...
+        /// The action that failed, such as "read" or "write".
         what: &'static str,
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// The file exists, and the caller did not ask to replace it.
     #[error("{} already exists; use --overwrite to replace it", path.display())]
-    Exists {
-        /// Which file.
-        path: PathBuf,
-    },
-    /// A file's content is not what it should be.
+    Exists { path: PathBuf },
+    /// A file has invalid content.
     #[error("{}: {problem}", path.display())]
-    Content {
-        /// Which file.
-        path: PathBuf,
-        /// What is wrong.
-        problem: String,
-    },
-    /// The request cannot be.
+    Content { path: PathBuf, problem: String },
+    /// The request is invalid, for example because of a malformed name.
     #[error("{0}")]
     Request(String),
-    /// The certificate could not be made.
+    /// The certificate could not be generated.
     #[error("the certificate cannot be created")]
     Make(#[from] rcgen::Error),
-    /// The rotation is not where this step begins.
+    /// A CA rotation step was run out of order.
     #[error("{0}")]
     Order(&'static str),
 }
 
-/// A certificate that was made.
+/// A newly issued certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// The certificate's file.
     pub cert: PathBuf,
-    /// The key's file.
     pub key: PathBuf,
-    /// The SPIFFE URI; of a CA `spiffe://<trust>`.
+    /// The certificate's SPIFFE URI. For a CA it is `spiffe://<trust>`.
     pub spiffe: String,
-    /// Time until it ends.
+    /// Time until the certificate expires.
     pub valid_for: Duration,
 }
 
-/// Makes a CA for trust domain `trust` in `dir`, which is made if need be.
+/// Creates a CA for the trust domain `trust` in `dir`, creating the directory if necessary.
 ///
 /// # Errors
-/// [`PkiError::Exists`] when there is one; `force` replaces it, and with it every certificate it
-/// ever signed becomes worthless.
+/// [`PkiError::Exists`] if a CA exists and `force` is not set. Replacing a CA invalidates every
+/// certificate that it signed.
 pub fn init(
     dir: &Path,
     trust: &str,
@@ -115,18 +105,17 @@ pub fn init(
     })
 }
 
-/// What to issue.
+/// A request to issue a leaf certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateRequest {
-    /// Its role.
     pub role: AccessRole,
-    /// Its name: a node's id, an agent's `<service>/<instance>`, a person's name.
+    /// The identity's name: a coordinator's id, an agent's `<service>/<instance>`, or a user name.
     pub name: String,
     /// DNS names and IP addresses, for clients in other languages that check them.
     pub names: Vec<String>,
-    /// How long it is valid, in days; never longer than the CA.
+    /// Validity in days. The certificate never outlives the CA.
     pub days: u32,
-    /// Replace an existing pair.
+    /// Replace an existing certificate and key.
     pub force: bool,
 }
 
@@ -137,16 +126,17 @@ impl CertificateRequest {
     }
 }
 
-/// Issues one pair, `<role>-<name>.crt` and `.key` in `dir` (a `/` of the name becomes `+`).
+/// Issues a certificate and key as `<role>-<name>.crt` and `.key` in `dir`. A `/` in the name
+/// becomes `+`.
 ///
 /// # Errors
-/// [`PkiError::Exists`] when there is one and `force` is not set; a name that is none; a CA that
-/// is missing or has run out.
+/// [`PkiError::Exists`] if the files exist and `force` is not set. Also fails if the name is
+/// invalid, or the CA is missing or expired.
 pub fn issue(dir: &Path, request: &CertificateRequest) -> Result<IssuedCertificate, PkiError> {
     issue_for(dir, request, days_to_duration(request.days))
 }
 
-/// The same, valid for `life` in place of the request's days.
+/// Like [`issue`], but the certificate is valid for `life` instead of the request's `days`.
 ///
 /// # Errors
 /// As [`issue`].
@@ -172,8 +162,8 @@ pub fn issue_for(
         }
         write_new(&key, &leaf.key_pem, files::KEY_FILE_MODE)?;
     }
-    // A process that looks between the two writes finds a key that does not fit, keeps what it
-    // has, and looks again.
+    // A process that reloads between the two writes finds a mismatched key, keeps its current
+    // certificate, and retries later.
     write_over(&cert, &leaf.cert_pem, files::CERT_FILE_MODE)?;
     Ok(IssuedCertificate { cert, key, spiffe, valid_for: leaf.valid_for })
 }
@@ -193,7 +183,8 @@ fn check_trust(trust: &str) -> Result<(), PkiError> {
     Ok(())
 }
 
-/// Names become file names and parts of a URI, so they are names in the core's sense.
+/// Checks `name` with the rules for service names, because it becomes part of a file name and a
+/// URI.
 fn check_name(name: &str) -> Result<(), PkiError> {
     regent_core::id::ServiceName::parse(name)
         .map(|_| ())

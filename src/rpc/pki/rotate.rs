@@ -1,7 +1,8 @@
-//! Replacing a CA without a refused connection: trust both, switch, trust the new one only.
+//! Replaces a CA without refusing any connection: trust both CAs, switch to the new one, and then
+//! trust only the new one.
 //!
-//! Each step can be run again after a crash in the middle of it, and refuses to run out of order.
-//! Between two steps every process must have seen the files (they look every few seconds).
+//! Each step can be repeated after a crash, and refuses to run out of order. Between steps, every
+//! process must have loaded the new files, which it checks every few seconds.
 
 use std::path::{Path, PathBuf};
 
@@ -16,28 +17,29 @@ use super::{CA_DAYS, PkiError};
 /// One step of a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaRotationStep {
-    /// Makes `next.*` and trusts both. Then give `bundle.crt` to every process.
+    /// Creates `next.*` and trusts both CAs. Afterwards, distribute `bundle.crt` to every process.
     Begin,
-    /// Signs with the new CA from now on and reissues every leaf in the directory. Then give every
-    /// process its new pair.
+    /// Signs with the new CA from now on, and reissues every leaf certificate in the directory.
+    /// Afterwards, give every process its new certificate and key.
     Switch,
     /// Trusts the new CA only. Then give `bundle.crt` to every process.
     Finish,
 }
 
-/// What a step did.
+/// The result of a CA rotation step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CaRotationResult {
     /// Files that were written and must reach the processes.
     pub written: Vec<PathBuf>,
-    /// What to do next.
+    /// Instructions for the operator's next step.
     pub next: &'static str,
 }
 
-/// Runs one step in `dir`.
+/// Runs one step of a CA rotation in `dir`.
 ///
 /// # Errors
-/// [`PkiError::Order`] out of order; else what failed. Running the step again goes on.
+/// [`PkiError::Order`] if the step is out of order. After any other error, running the step again
+/// resumes it.
 pub fn rotate(dir: &Path, step: CaRotationStep) -> Result<CaRotationResult, PkiError> {
     match step {
         CaRotationStep::Begin => begin(dir),
@@ -63,8 +65,8 @@ fn begin(dir: &Path) -> Result<CaRotationResult, PkiError> {
     }
     if !next_crt.exists() {
         let pair = authority::generate_ca(&ca.trust, CA_DAYS)?;
-        // A key without its certificate is what a crash right here leaves behind; nothing was
-        // signed with it.
+        // A crash here can leave a key without its certificate. It is safe to remove, because
+        // nothing was signed with it.
         let _ = std::fs::remove_file(&next_key);
         write_new(&next_key, &pair.key_pem, files::KEY_FILE_MODE)?;
         write_new(&next_crt, &pair.cert_pem, files::CERT_FILE_MODE)?;
@@ -90,7 +92,8 @@ fn switch(dir: &Path) -> Result<CaRotationResult, PkiError> {
             "no new CA has been created yet: run `regent pki rotate begin` first",
         ));
     }
-    // The key first: between the two renames `next.crt` alone says where to go on.
+    // Rename the key first, so that after a crash between the renames a lone `next.crt` shows where
+    // to resume.
     if next_key.exists() {
         move_over(&next_key, &dir.join("ca.key"))?;
     }
@@ -134,7 +137,7 @@ fn count_certificates(pem: &str) -> usize {
     CertificateDer::pem_slice_iter(pem.as_bytes()).filter(Result::is_ok).count()
 }
 
-/// Certificates of `dir` that are not a CA's and have their key beside them.
+/// Lists the leaf certificates in `dir` that have a key file next to them.
 fn leaves(dir: &Path) -> Result<Vec<PathBuf>, PkiError> {
     let fail = |source| PkiError::File { what: "list", path: dir.to_owned(), source };
     let mut found = Vec::new();
@@ -152,7 +155,7 @@ fn leaves(dir: &Path) -> Result<Vec<PathBuf>, PkiError> {
     Ok(found)
 }
 
-/// What a reissued leaf takes over from the one before.
+/// The attributes that a reissued certificate inherits from its predecessor.
 struct LeafAttributes {
     spiffe: String,
     names: Vec<String>,
@@ -160,7 +163,8 @@ struct LeafAttributes {
 }
 
 impl LeafAttributes {
-    /// `None` when it is not one of ours.
+    /// Reads a certificate's attributes. Returns `None` if it has no SPIFFE URI, and so is not one
+    /// of Regent's.
     fn read(path: &Path) -> Result<Option<Self>, PkiError> {
         let bad = |problem: String| PkiError::Content { path: path.to_owned(), problem };
         let pem = read_text(path)?;

@@ -1,4 +1,5 @@
-//! The authority: round trips, no key overwritten, the steps of a rotation.
+//! Tests the certificate authority: issued certificates can be loaded, keys are not overwritten by
+//! accident, and the steps of a CA rotation run in order.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,11 +1,14 @@
-//! Accepting: bounded in every direction, so that no stranger can make a node slow for others.
+//! Accepts and dials TLS connections. Every stage of accepting has a limit, so that unauthenticated
+//! peers cannot slow a coordinator down.
 //!
 //! ```text
-//! accept -> a seat in the room -> first byte -> a turn to compute the handshake -> identity
-//!   -> a place for its role -> tonic
+//! accept -> slot for unauthenticated connections -> first byte -> handshake permit -> identity
+//!   -> connection slot for the peer's role -> tonic
 //! ```
-//! Connections without an identity share a room of their own ([`crate::room`]), so silent ones push out
-//! each other and take no place from a known peer. All steps together have a deadline.
+//!
+//! Unauthenticated connections have their own pool ([`crate::connection_limiter`]), so silent ones
+//! evict each other and never displace an authenticated peer. One deadline covers the whole
+//! handshake.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,22 +29,25 @@ use super::verify::ExpectPeer;
 use super::{Tls, parse_certificate};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionSlot};
 
-/// A handshake keeps its place among those that are computed for so long: a round trip to another
-/// continent. It may go on without, and makes room: a first byte costs a stranger nothing.
+/// How long a handshake keeps its concurrency permit: about one intercontinental round trip. It
+/// then continues without the permit, because anyone could otherwise block others by sending a
+/// single byte.
 const HANDSHAKE_PERMIT_TIME: Duration = Duration::from_millis(200);
-/// Connections whose handshake is not finished: a quarter of the port's, within these bounds.
+/// Bounds on the number of unfinished handshakes, which is otherwise a quarter of the port's
+/// connection limit.
 const PENDING_HANDSHAKE_BOUNDS: std::ops::RangeInclusive<usize> = 16..=1_024;
-/// How often a lasting trouble is logged.
+/// How often a persistent accept error is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Bounds of one port.
+/// Connection limits of one port.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptLimits {
-    /// Connections with an identity; the last ones are for agents, operators and nodes (see [`Shares`]).
+    /// Maximum number of authenticated connections. Some are reserved for agents, operators and
+    /// coordinators (see [`Shares`]).
     pub connections: usize,
-    /// Handshakes computed at the same time; others wait within their deadline.
+    /// Maximum number of concurrent handshakes. Others wait until their deadline.
     pub handshakes: usize,
-    /// From the TCP connection to the end of the handshake.
+    /// Time limit from the TCP connection to the end of the handshake.
     pub deadline: Duration,
 }
 
@@ -64,11 +70,11 @@ pub struct TlsStats {
 }
 
 impl TlsStats {
-    /// Connections let in.
+    /// Number of connections accepted.
     pub fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
     }
-    /// Of those, the ones that are open now.
+    /// Number of accepted connections that are currently open.
     pub fn open(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
     }
@@ -88,7 +94,7 @@ impl TlsStats {
     pub fn reloads(&self) -> u64 {
         self.reloads.load(Ordering::Relaxed)
     }
-    /// Looks at files that were not usable; the old ones stayed in force.
+    /// Number of reloads that found unusable files and kept the old ones.
     pub fn failed_reloads(&self) -> u64 {
         self.failed_reloads.load(Ordering::Relaxed)
     }
@@ -132,14 +138,15 @@ impl Drop for OpenConnectionGuard {
     }
 }
 
-/// Connections without an identity that a port with `connections` places lets wait.
+/// Returns how many unauthenticated connections may wait on a port whose connection limit is
+/// `connections`.
 pub fn max_pending_handshakes(connections: usize) -> usize {
     (connections / 4).clamp(*PENDING_HANDSHAKE_BOUNDS.start(), *PENDING_HANDSHAKE_BOUNDS.end())
 }
 
 impl Tls {
-    /// Accepts on `listener` until the stream is dropped: what tonic's `serve_with_incoming` takes.
-    /// The stream never ends and never yields an error by itself.
+    /// Returns a stream of authenticated connections for tonic's `serve_with_incoming`. It accepts
+    /// on `listener` until it is dropped, and never ends or yields an error by itself.
     pub fn incoming(
         self: &Arc<Self>,
         listener: TcpListener,
@@ -148,14 +155,15 @@ impl Tls {
         self.incoming_shared(listener, limits, Shares::of(limits.connections))
     }
 
-    /// As [`Self::incoming`], with places shared out as `shares` says.
+    /// Like [`Self::incoming`], but divides the connection slots according to `shares`.
     pub fn incoming_shared(
         self: &Arc<Self>,
         listener: TcpListener,
         limits: AcceptLimits,
         shares: Shares,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        // A short queue: tonic takes connections at once; the places are what bounds.
+        // A short queue is enough, because tonic takes connections immediately and the connection
+        // slots enforce the limit.
         let (tx, rx) = mpsc::channel(64);
         tokio::spawn(accept_loop(
             Arc::clone(self),
@@ -183,10 +191,10 @@ impl Tls {
         self.admit(TlsStream::from(stream), addr, None)
     }
 
-    /// Dials `address` (`host:port`) and makes sure that `expect` answers.
+    /// Connects to `address` (`host:port`) and verifies that the server is `expect`.
     ///
     /// # Errors
-    /// Resolution, TCP, TLS, or a peer that is not `expect`.
+    /// Name resolution, TCP or TLS failed, or the server has a different identity.
     pub async fn dial(&self, address: &str, expect: &ExpectPeer) -> io::Result<Connection> {
         self.dial_with(address, expect, None).await
     }
@@ -232,8 +240,8 @@ impl Tls {
             .collect();
         let leaf = chain.first().ok_or_else(|| io::Error::other("no certificate was presented"))?;
         let facts = parse_certificate(leaf).map_err(io::Error::other)?;
-        // The newest list, not the one of the handshake: a reload in between must not be missed,
-        // and one after this line finds the connection in the registry.
+        // Register first, and then check against the newest deny list. That catches a reload during
+        // the handshake, and any later reload finds the connection in the registry.
         let registered = self.registry.add(chain.clone(), facts.clone());
         let material = self.current();
         if let Err(problem) = material.accepts(&chain, &facts) {
@@ -270,7 +278,8 @@ async fn accept_loop(
         let (tcp, addr) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // No file is left, mostly: trying again at once would only burn the processor.
+                // Usually the process is out of file descriptors, so an immediate retry would only
+                // waste CPU.
                 if Instant::now() >= quiet_until {
                     tracing::error!(%error, "cannot accept a connection; trying again");
                     quiet_until = Instant::now() + LOG_INTERVAL;
@@ -308,7 +317,7 @@ async fn accept_loop(
                         tracing::info!(%addr, %problem, "a connection was refused");
                     }
                 }
-                // There may be thousands a second of these.
+                // This can happen thousands of times per second, so log it only occasionally.
                 None => {
                     if tls.stats.failed.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
                         tracing::info!(
@@ -323,7 +332,8 @@ async fn accept_loop(
     }
 }
 
-/// The error of a connection that only tests the port, as other nodes and load balancers do.
+/// The error kind for a connection that only probes the port, as other coordinators and load
+/// balancers do.
 const PORT_PROBE_ERROR: io::ErrorKind = io::ErrorKind::NotConnected;
 
 async fn handshake(
@@ -335,7 +345,7 @@ async fn handshake(
     pending_slot: &ConnectionSlot,
 ) -> io::Result<Connection> {
     tcp.set_nodelay(true)?;
-    // `readable` may say yes to a socket that has nothing; a byte that can be seen cannot lie.
+    // Peek at a byte, because `readable` can report readiness spuriously.
     if tcp.peek(&mut [0]).await? == 0 {
         return Err(io::Error::new(
             PORT_PROBE_ERROR,

@@ -1,4 +1,5 @@
-//! A connection that can be ended from outside: its identity may be revoked while it is open.
+//! A TLS connection that another task can close, because the peer's certificate may be revoked
+//! while the connection is open.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,8 +20,8 @@ use super::identity::PeerIdentity;
 use super::registry::ConnectionRegistration;
 use super::write_coalescing::CoalescingStream;
 
-/// Ends one connection. The waker is the reading side's: hyper drives both directions of a
-/// connection from one task, and that task always waits for something to read.
+/// Closes one connection from another task. Waking the reader is enough, because hyper drives both
+/// directions from one task, which always has a read pending.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionKillSwitch {
     killed: AtomicBool,
@@ -76,7 +77,7 @@ impl Connection {
         &self.peer
     }
 
-    /// Where it comes from, or goes to.
+    /// Returns the peer's address.
     pub fn addr(&self) -> SocketAddr {
         self.peer.addr
     }
@@ -95,7 +96,7 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Registered before the flag is looked at: a kill between the two is then not missed.
+        // Register the waker before checking the flag, so that a concurrent kill is not missed.
         self.kill.waker.register(cx.waker());
         self.kill.check()?;
         Pin::new(&mut self.stream).poll_read(cx, buf)

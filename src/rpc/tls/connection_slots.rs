@@ -1,12 +1,13 @@
-//! Places for connections whose certificate is known: how many there are, and for which role.
+//! Limits the number of authenticated connections, and reserves slots by role.
 //!
 //! ```text
-//! 0 ........................................................ connections
-//! | clients, routers, observers ... | agents ... | operators | nodes |
+//! 0 ............................................................... connections
+//! | clients, routers, observers ... | agents ... | operators | coordinators |
 //! ```
-//! Each role may use its own part and all parts before it, so a crowd of clients keeps out neither an
-//! agent, whose lease would lapse, nor an operator, nor a node. Of the first part one certificate, and
-//! one address, get [`Shares::one_client`] places at most.
+//!
+//! Each role may use its own range and all ranges to its left. A flood of clients therefore cannot
+//! lock out an operator, a coordinator, or an agent, whose lease would expire. In the first range,
+//! each identity and each address gets at most [`Shares::one_client`] slots.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -18,28 +19,30 @@ use regent_core::authz::AccessRole;
 use super::identity::PeerIdentity;
 use crate::connection_limiter::SourceAddress;
 
-/// Places that only nodes may take, and as many again for people: a node holds three connections to
-/// each other one. A small port keeps an eighth.
+/// Number of slots reserved for coordinators, each of which opens three connections to every other
+/// one. Operators get the same number. A small port reserves an eighth of its slots instead.
 const RESERVED_SLOTS: usize = 32;
-/// Places that agents share with nodes and people; a small port keeps an eighth.
+/// Number of slots that only agents, operators and coordinators may use. A small port reserves an
+/// eighth of its slots instead.
 const AGENT_SLOTS: usize = 512;
 
-/// How the places of one port are shared out.
+/// How the connection slots of a port are divided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// All places.
+    /// Total number of connection slots.
     pub connections: usize,
-    /// Of them for one certificate, and for one address, unless it is a node's, an agent's or a person's.
+    /// Maximum number of slots for one identity, and for one address. Coordinators, agents and
+    /// operators are exempt.
     pub one_client: usize,
 }
 
 impl Shares {
-    /// Half of all `connections` for one client.
+    /// Creates limits under which one client may use half of all `connections`.
     pub fn of(connections: usize) -> Self {
         Self { connections, one_client: connections.div_ceil(2) }
     }
 
-    /// How many places may be taken before `role` gets none.
+    /// Returns the number of used slots at which `role` is refused.
     fn limit_for(&self, role: Option<AccessRole>) -> usize {
         let reserved = RESERVED_SLOTS.min(self.connections / 8);
         let for_agents = AGENT_SLOTS.min(self.connections / 8);
@@ -53,21 +56,21 @@ impl Shares {
     }
 }
 
-/// Why a connection gets no place.
+/// The reason why a connection gets no slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoPlace {
-    /// All places of its role are taken.
+    /// All slots available to the peer's role are in use.
     #[error("all {0} connection slots for its role are in use")]
     Full(usize),
-    /// Its certificate has its share.
+    /// The peer's identity has reached its connection limit.
     #[error("its certificate has reached the limit of {0} connections")]
     Certificate(usize),
-    /// Its address has its share.
+    /// The peer's address has reached its connection limit.
     #[error("its address has reached the limit of {0} connections")]
     Address(usize),
 }
 
-/// The places of one port.
+/// Tracks the connection slots of one port.
 #[derive(Debug)]
 pub(super) struct PortConnectionSlots {
     shares: Shares,
@@ -81,11 +84,12 @@ struct ConnectionCounts {
     by_address: HashMap<SourceAddress, usize>,
 }
 
-/// A connection's place, until it is dropped.
+/// A connection's slot, which is released on drop.
 #[derive(Debug)]
 pub(super) struct ConnectionSlotGuard {
     places: Arc<PortConnectionSlots>,
-    /// The shares that it counts in; nodes, agents and people have none.
+    /// The identity and address whose limits this slot counts toward. `None` for coordinators,
+    /// agents and operators.
     counted: Option<(Arc<str>, SourceAddress)>,
 }
 
@@ -94,7 +98,7 @@ impl PortConnectionSlots {
         Arc::new(Self { shares, taken: Mutex::default() })
     }
 
-    /// Whether not even a node would get a place.
+    /// True if no slot is free, even for a coordinator.
     pub fn are_all_taken(&self) -> bool {
         self.taken.lock().count >= self.shares.connections
     }

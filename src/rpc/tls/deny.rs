@@ -1,6 +1,8 @@
-//! The deny list: certificates and identities that are refused although a trusted CA signed them.
+//! The deny list: certificates and identities that are refused even though a trusted CA signed
+//! them.
 //!
-//! Lines are read as openssl, cfssl and step print them. Bare digits deny each certificate they can mean.
+//! It accepts the formats that openssl, cfssl and step print. A line of bare digits denies every
+//! certificate that those digits could identify.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +10,19 @@ use regent_core::authz::Principal;
 
 use super::identity::CertificateInfo;
 
-/// A serial has at most 20 bytes (RFC 5280, 4.1.2.2), which is also the length of a SHA-1.
+/// Number of hex digits in a SHA-1. It is also the maximum for a serial number, which has at most
+/// 20 bytes (RFC 5280, 4.1.2.2).
 const SHA1_DIGITS: usize = 40;
 const SHA256_DIGITS: usize = 64;
 const MAX_DECIMAL_DIGITS: usize = 49;
-/// A serial with so many digits is random, so no other certificate has it in any notation. A shorter one
-/// has a single meaning: `12` must not deny the serial `0c`, nor an authority that counts from 1 too.
+/// A serial number with at least this many digits is assumed to be random, so it is safe to match
+/// it as both hex and decimal, and against CAs. A shorter one is not: `12` must deny neither the
+/// serial `0c` nor a CA that also has the serial `12`.
 const MIN_RANDOM_SERIAL_DIGITS: usize = 16;
 const SYNTAX_HINT: &str = "use spiffe://TRUST/ROLE/NAME, serial:HEX or sha256:HEX";
 
-/// What a line names. Digits are hexadecimal and in lower case; a serial has no leading zeros.
+/// A certificate or identity on the deny list. Digits are lowercase hex, and a serial number has no
+/// leading zeros.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum DenyListEntry {
     Serial(String),
@@ -26,12 +31,12 @@ enum DenyListEntry {
     Identity(String),
 }
 
-/// What the file `revoked` says.
+/// The parsed content of the `revoked` file.
 #[derive(Clone, Debug, Default)]
 pub struct DenyList {
     entries: BTreeSet<DenyListEntry>,
-    /// One sentence for each line that can deny no certificate. Earlier releases loaded such lines, so they
-    /// do not keep a node from starting.
+    /// One warning for each line that cannot match any certificate. Such lines do not prevent
+    /// startup, because earlier releases accepted them.
     pub idle: Vec<String>,
 }
 
@@ -50,7 +55,7 @@ fn decimal_serial(text: &str) -> Option<DenyListEntry> {
     Some(serial(&number.to_str_radix(16)))
 }
 
-/// The serials that these digits can mean.
+/// Returns the serial numbers that `text` could mean, in hex or decimal.
 fn serials(text: &str) -> Vec<DenyListEntry> {
     let plain = hex(text).filter(|it| it.trim_start_matches('0').len() <= SHA1_DIGITS);
     let decimal = decimal_serial(text).filter(|_| text.len() >= MIN_RANDOM_SERIAL_DIGITS);
@@ -66,7 +71,8 @@ fn fingerprint(text: &str) -> Option<DenyListEntry> {
     }
 }
 
-/// The entries of a line, and why they deny nothing. No entry: the line cannot be read.
+/// Parses a line into entries, with a warning if they cannot match any certificate. Returns no
+/// entries if the line is malformed.
 fn parse_line(line: &str, trust: &str) -> (Vec<DenyListEntry>, Option<String>) {
     let uri = line.strip_prefix("URI:").unwrap_or(line);
     if uri.starts_with("spiffe://") {
@@ -85,7 +91,7 @@ fn parse_line(line: &str, trust: &str) -> (Vec<DenyListEntry>, Option<String>) {
     let entries = if let Some(value) = after(&["serial:", "serial="]) {
         serials(value)
     } else if let Some(value) = after(&["serialnumber:", "serial_number:"]) {
-        // `4660 (0x1234)`, or one of the two notations alone.
+        // The value is `4660 (0x1234)`, or just one of those two notations.
         let number = value.split('(').next().unwrap_or_default();
         decimal_serial(number).map_or_else(|| serials(number), |it| vec![it])
     } else if let Some(value) =
@@ -105,7 +111,7 @@ fn parse_line(line: &str, trust: &str) -> (Vec<DenyListEntry>, Option<String>) {
     (entries, None)
 }
 
-/// The entries that name a certificate.
+/// Returns the entries that would match this certificate.
 fn entries_for(facts: &CertificateInfo) -> [DenyListEntry; 3] {
     [
         DenyListEntry::Serial(facts.serial.clone()),
@@ -115,8 +121,8 @@ fn entries_for(facts: &CertificateInfo) -> [DenyListEntry; 3] {
 }
 
 impl DenyList {
-    /// Reads the file's text. A line that cannot be read is an error: without it, a peer could get
-    /// in that the operator meant to keep out.
+    /// Parses the deny list. A malformed line is an error, because ignoring it could admit a peer
+    /// that the operator meant to block.
     pub fn parse(text: &str, trust: &str) -> Result<Self, String> {
         let mut list = Self::default();
         for (at, line) in text.lines().enumerate() {
@@ -145,7 +151,7 @@ impl DenyList {
         })
     }
 
-    /// Whether a peer's own certificate is refused, and by which line.
+    /// Returns the entry that denies a peer's leaf certificate, if any.
     pub(super) fn denies(&self, facts: &CertificateInfo) -> Option<String> {
         self.first_match(
             entries_for(facts)
@@ -158,7 +164,7 @@ impl DenyList {
         self.entries.contains(&DenyListEntry::Identity(uri))
     }
 
-    /// Whether a line names this authority, and which one.
+    /// Returns the entry that denies this CA certificate, if any.
     pub(super) fn denies_authority(&self, facts: &CertificateInfo) -> Option<String> {
         let is_unique = |it: &DenyListEntry| !matches!(it, DenyListEntry::Serial(digits) if digits.len() < MIN_RANDOM_SERIAL_DIGITS);
         self.first_match(entries_for(facts).into_iter().filter(is_unique))

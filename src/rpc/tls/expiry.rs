@@ -1,5 +1,5 @@
-//! Certificates that end soon. An agent without a certificate loses its lease, and its database with it, so
-//! people must hear of the end a month before.
+//! Warnings about certificates that expire soon. An agent without a valid certificate loses its
+//! lease and therefore its database, so operators are warned a month in advance.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,12 +11,14 @@ use super::identity::{CertificateInfo, time_until};
 use super::{Expiry, Tls, material, parse_certificate};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// People need this long to notice, plan and renew.
+/// The warning period, which gives operators time to notice, plan and renew.
 const WARN_BEFORE: Duration = DAY.saturating_mul(30);
-/// Shorter lives are renewed by machines, which are late when two thirds are over.
+/// Certificates with a shorter lifetime are assumed to be renewed automatically, so the warning
+/// starts only after two thirds of the lifetime.
 const SHORT_LIFETIME: Duration = DAY.saturating_mul(7);
 
-/// Whether people must hear of a certificate that is valid for `left` more of its `life`.
+/// True if a certificate with the total lifetime `life` and `left` remaining needs an expiry
+/// warning.
 fn expires_soon(left: Duration, life: Duration) -> bool {
     left < if life < SHORT_LIFETIME { life / 3 } else { WARN_BEFORE }
 }
@@ -29,31 +31,32 @@ fn describe_expiry(left: Duration) -> Reason {
     }
 }
 
-/// When the certificate expires, if that is soon.
+/// Describes when the certificate expires, or returns `None` if no warning is due.
 fn upcoming_expiry(facts: &CertificateInfo) -> Option<Reason> {
     let left = time_until(facts.not_after);
     expires_soon(left, facts.lifetime()).then(|| describe_expiry(left))
 }
 
-/// Says that the first certificate of a PEM file ends soon; `what` names it. Silent where the file cannot be
-/// read: its user says that.
+/// Returns a warning if the first certificate in a PEM file expires soon, using `what` as its
+/// description. An unreadable file yields `None`, because the code that uses the file reports that
+/// error.
 pub fn expiry_of_file(what: &str, path: &Path) -> Option<String> {
     let chain = material::chain(path).ok()?;
     expiry_of_der(what, chain.first()?)
 }
 
-/// The same for a certificate in DER.
+/// Returns a warning if a DER certificate expires soon, using `what` as its description.
 pub fn expiry_of_der(what: &str, certificate: &[u8]) -> Option<String> {
     upcoming_expiry(&parse_certificate(certificate).ok()?).map(|when| format!("{what} {when}"))
 }
 
 impl Tls {
-    /// Says that a certificate of this process, or an authority, ends soon. For people.
+    /// Returns warnings if this process's certificate or a CA expires soon.
     pub fn expiry_warnings(&self) -> Vec<String> {
         self.expiry_reasons().iter().map(Reason::to_string).collect()
     }
 
-    /// The same with codes.
+    /// Returns the warnings about this process's certificate and its CAs as reason codes.
     pub fn expiry_reasons(&self) -> Vec<Reason> {
         let Expiry { ca, .. } = self.expires_in();
         let own = upcoming_expiry(&self.material.load().own_certificate)
@@ -62,12 +65,13 @@ impl Tls {
         own.into_iter().chain(ca).collect()
     }
 
-    /// Says which certificates of connected peers end soon; each once, the most urgent first.
+    /// Returns one warning for each connected peer whose certificate expires soon, the most urgent
+    /// first. `counts` selects peers by SPIFFE URI.
     pub fn expiring_peers(&self, counts: impl Fn(&str) -> bool) -> Vec<String> {
         self.peer_expiry_reasons(counts).iter().map(Reason::to_string).collect()
     }
 
-    /// The same with codes.
+    /// Returns the warnings about connected peers' expiring certificates as reason codes.
     pub fn peer_expiry_reasons(&self, counts: impl Fn(&str) -> bool) -> Vec<Reason> {
         let mut soon: Vec<(Duration, String)> = Vec::new();
         self.registry.for_each_certificate(|facts| {

@@ -1,6 +1,8 @@
-//! What a certificate says about its owner: exactly one SPIFFE URI, a serial, an end.
+//! Extracts a peer's identity from its certificate: the SPIFFE URI, serial number and validity
+//! period.
 //!
-//! Must never guess: two URIs, none, or one of another trust domain make no principal at all.
+//! A certificate with no URI, several URIs, or a URI from another trust domain yields no principal,
+//! so that an identity is never guessed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,8 +16,8 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 /// extensions.
 #[derive(Clone, Debug)]
 pub struct PeerIdentity {
-    /// The principal, or why the certificate names none: such a peer may do nothing, and what it
-    /// tries is recorded.
+    /// The peer's principal, or the reason why its certificate has none. A peer without a principal
+    /// has no permissions, and its attempts are recorded.
     pub principal: Result<Principal, IdentityError>,
     /// The SPIFFE URI; empty when there is not exactly one.
     pub spiffe: Arc<str>,
@@ -23,42 +25,37 @@ pub struct PeerIdentity {
     pub serial: Arc<str>,
     /// SHA-256 of the certificate, lower-case hex.
     pub fingerprint: Arc<str>,
-    /// Where the connection comes from.
+    /// The peer's network address.
     pub addr: SocketAddr,
 }
 
-/// Why a certificate names no principal.
+/// The reason why a certificate yields no principal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// The certificate cannot be read.
     #[error("the certificate cannot be read: {0}")]
     Unreadable(String),
-    /// No SPIFFE URI among its names.
+    /// The certificate has no SPIFFE URI among its subject alternative names.
     #[error("the certificate has no SPIFFE URI among its subject alternative names")]
     NoSpiffe,
-    /// More than one; which one counts would be a guess.
+    /// The certificate has several URIs, so its identity is ambiguous.
     #[error("the certificate has {0} URIs among its subject alternative names; one is allowed")]
     ManySpiffe(usize),
-    /// The URI is not one of this cluster's.
+    /// The URI is not a valid identity in this cluster.
     #[error("SPIFFE URI {uri:?} is refused: {problem}")]
-    Spiffe {
-        /// The URI.
-        uri: String,
-        /// What is wrong with it.
-        problem: SpiffeError,
-    },
+    Spiffe { uri: String, problem: SpiffeError },
 }
 
-/// A certificate's facts, read once.
+/// The parsed attributes of a certificate.
 #[derive(Clone, Debug)]
 pub(super) struct CertificateInfo {
     /// All URIs among the subject alternative names.
     pub uris: Vec<String>,
     pub serial: String,
     pub fingerprint: String,
-    /// Only for the deny list, because openssl prints this one by default.
+    /// The SHA-1 fingerprint. Only the deny list uses it, because openssl prints it by default.
     pub sha1: String,
-    /// Seconds since 1970.
+    /// Start of the validity period, in seconds since the Unix epoch.
     pub not_before: i64,
     pub not_after: i64,
 }
@@ -86,13 +83,13 @@ impl CertificateInfo {
         })
     }
 
-    /// For how long it is valid in all.
+    /// Returns the total length of the validity period.
     pub fn lifetime(&self) -> Duration {
         let seconds = self.not_after.saturating_sub(self.not_before);
         Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
     }
 
-    /// The one SPIFFE URI.
+    /// Returns the SPIFFE URI, or an error unless there is exactly one URI.
     pub fn spiffe(&self) -> Result<&str, IdentityError> {
         match self.uris.as_slice() {
             [] => Err(IdentityError::NoSpiffe),
@@ -101,14 +98,14 @@ impl CertificateInfo {
         }
     }
 
-    /// The principal it names in trust domain `trust`.
+    /// Returns the certificate's principal in the trust domain `trust`.
     pub fn principal(&self, trust: &str) -> Result<Principal, IdentityError> {
         let uri = self.spiffe()?;
         Principal::from_spiffe(uri, trust)
             .map_err(|problem| IdentityError::Spiffe { uri: uri.to_owned(), problem })
     }
 
-    /// What a request handler is told.
+    /// Builds the peer identity that request handlers receive.
     pub fn peer(&self, trust: &str, addr: SocketAddr) -> PeerIdentity {
         PeerIdentity {
             principal: self.principal(trust),
@@ -120,7 +117,7 @@ impl CertificateInfo {
     }
 }
 
-/// A serial as people write it: no separators, no leading zero bytes.
+/// Formats a serial number as hex, without separators or leading zeros.
 fn serial_hex(raw: &[u8]) -> String {
     hex(raw).trim_start_matches('0').to_owned()
 }
@@ -133,8 +130,9 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Seconds since 1970. Certificates speak wall time, so this is the one decision that wall time
-/// makes; a clock that is wrong by days refuses peers, it never grants anything.
+/// Returns the seconds since the Unix epoch. Certificate validity is defined in wall-clock time, so
+/// this check cannot use a monotonic clock. A clock that is wrong by days makes this process refuse
+/// peers, but grants no lease.
 pub(super) fn wall_seconds() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)

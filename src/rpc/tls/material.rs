@@ -1,4 +1,5 @@
-//! Everything a connection needs from the files, made once per reload and never changed.
+//! Loads the TLS files into an immutable set of certificates and rustls configurations, which is
+//! rebuilt whenever the files change.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use super::identity::CertificateInfo;
 use super::verify::{CoordinatorCertVerifier, ExpectPeer, PeerRules};
 use super::{TlsDefect, TlsError, TlsFiles, parse_certificate};
 
-/// Largest file read: a bundle of a few hundred certificates.
+/// Maximum size of a TLS file, which is enough for a bundle of a few hundred certificates.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// One consistent set of certificates and the rustls configurations made of it.
@@ -36,29 +37,31 @@ pub(super) struct TlsMaterial {
     pub own_certificate: CertificateInfo,
     pub principal: Principal,
     pub trust: Arc<str>,
-    /// Seconds since 1970: the CA of the bundle that ends first.
+    /// Earliest expiry among the CAs in the bundle, in seconds since the Unix epoch.
     pub ca_not_after: i64,
-    /// The SHA-256 of the file of authorities, in hex.
+    /// The SHA-256 of the CA bundle file, in hex.
     pub ca_sha256: String,
-    /// What the deny list said; `None` while its file has never been there.
+    /// The content of the deny list, or `None` if its file has never existed.
     denied_text: Option<Vec<u8>>,
-    /// Of the files' contents: tells whether a reload changed anything.
+    /// Hash of all the files' contents, which shows whether a reload changed anything.
     pub digest: [u8; 32],
 }
 
-/// The files as they were read. Reading costs little beside making configurations of them.
+/// The raw contents of the TLS files, which are much cheaper to read than to turn into
+/// configurations.
 pub(super) struct TlsFileContents {
     cert_pem: Vec<u8>,
     key_pem: Vec<u8>,
     ca_pem: Vec<u8>,
     denied_text: Option<Vec<u8>>,
-    /// What the operator should know although the files are usable.
+    /// A warning for the operator about files that are nevertheless usable.
     pub warning: Option<String>,
     pub digest: [u8; 32],
 }
 
 impl TlsFileContents {
-    /// As [`Material::read`].
+    /// Reads the files. If the deny list's file has disappeared, its content is taken from
+    /// `before`.
     pub fn read(files: &TlsFiles, before: Option<&TlsMaterial>) -> Result<Self, TlsError> {
         let (cert_pem, key_pem) = (read(&files.cert)?, read(&files.key)?);
         let ca_pem = read(&files.ca)?;
@@ -74,13 +77,13 @@ impl TlsFileContents {
 }
 
 impl TlsMaterial {
-    /// Reads the files. `before` is what is in force: a deny list that was read once must not be
-    /// lifted by a file that is gone, only by one that says so.
+    /// Reads and parses the files. `before` is the set in effect, whose deny list is kept if that
+    /// file has disappeared, so that deleting it cannot lift a revocation.
     pub fn read(files: &TlsFiles, before: Option<&Self>) -> Result<Self, TlsError> {
         Self::from_contents(files, TlsFileContents::read(files, before)?)
     }
 
-    /// What is made of the files' contents.
+    /// Parses the files' contents and builds the rustls configurations.
     pub fn from_contents(files: &TlsFiles, contents: TlsFileContents) -> Result<Self, TlsError> {
         let TlsFileContents { cert_pem, key_pem, ca_pem, denied_text, digest, .. } = contents;
         let denied_bytes = denied_text.clone().unwrap_or_default();
@@ -96,7 +99,8 @@ impl TlsMaterial {
         let (roots, ca_not_after) = build_root_store(&files.ca, &authorities)?;
         let denied = match &files.revoked {
             Some(path) => {
-                // A comment may be in another encoding; an entry never has such letters.
+                // Decode lossily, because a comment may use another encoding. Entries are always
+                // ASCII.
                 let text = String::from_utf8_lossy(&denied_bytes);
                 let mut list = DenyList::parse(text.trim_start_matches('\u{feff}'), &trust)
                     .map_err(|problem| content_error(path, problem))?;
@@ -158,12 +162,13 @@ impl TlsMaterial {
         Arc::new(config)
     }
 
-    /// One sentence for each line of the deny list that denies no certificate.
+    /// Returns one warning for each line of the deny list that cannot match any certificate.
     pub fn deny_list_warnings(&self) -> &[String] {
         &self.rules.denied.idle
     }
 
-    /// What a peer with the same files would hold against the own certificate. A node is a server too.
+    /// Returns the defects that a peer with the same files would find in this process's
+    /// certificate. A coordinator's certificate is also checked as a server certificate.
     pub fn defects(&self, files: &TlsFiles) -> Vec<TlsDefect> {
         let (leaf, rest, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
         let mut verdict = self.client_verifier.verify_client_cert(leaf, rest, now).map(drop);
@@ -179,7 +184,8 @@ impl TlsMaterial {
             text: format!("{}: {why}", files.cert.display()),
         };
         let chain = verdict.err().map(|error| match error {
-            // The nodes may trust more authorities than this process does.
+            // For a client this is not certain to fail, because the coordinators may trust more CAs
+            // than it does.
             Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
             ) => {
@@ -201,7 +207,8 @@ impl TlsMaterial {
             .deny_list_warnings()
             .iter()
             .map(|text| TlsDefect { is_certain: true, text: text.clone() });
-        // A list that is not written yet is usual. A missing directory is more likely a slip.
+        // A deny list that does not exist yet is normal, but a missing directory suggests a
+        // mistyped path.
         let is_missing = |dir: &&std::path::Path| !dir.as_os_str().is_empty() && !dir.is_dir();
         let lost =
             files.revoked.as_ref().and_then(|list| list.parent()).filter(is_missing).map(|dir| {
@@ -219,7 +226,7 @@ impl TlsMaterial {
         self.rules.denied.denies_identity(format!("spiffe://{}/{who}", self.trust))
     }
 
-    /// Whether an open connection's peer would still be let in.
+    /// Checks whether the peer of an open connection would still be accepted.
     pub fn accepts(
         &self,
         chain: &[CertificateDer<'_>],
@@ -234,7 +241,7 @@ impl TlsMaterial {
     }
 }
 
-/// The deny list's text, and what is wrong with its file.
+/// Reads the deny list. If its file has disappeared, returns the previous content and a warning.
 fn deny_list(
     files: &TlsFiles,
     before: Option<&TlsMaterial>,
@@ -307,13 +314,13 @@ pub(super) fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     certificates(path, &read(path)?)
 }
 
-/// The name under which nodes and agents report the bundle of authorities that they have loaded.
+/// Returns the hash by which coordinators and agents report the CA bundle that they have loaded.
 pub fn sha256_of_bundle(pem: &[u8]) -> String {
     super::hex(&Sha256::digest(pem))
 }
 
-/// Editors put a byte order mark in front, and `cat` joins files that end without a line break. The parser
-/// would skip the section behind either one.
+/// Removes byte order marks, and restores the line break between PEM files that `cat` has joined.
+/// The parser would otherwise skip the section that follows either one.
 pub fn plain_pem(pem: &[u8]) -> String {
     String::from_utf8_lossy(pem)
         .replace('\u{feff}', "")

@@ -1,17 +1,16 @@
-//! Mutual TLS on every port. The identity of a peer comes from its certificate and from nowhere
-//! else.
+//! Mutual TLS on every port. A peer's identity comes only from its certificate.
 //!
-//! An identity is one SPIFFE URI (`spiffe://<trust>/<role>/<name>`); host names and addresses in
-//! certificates are not asked for, so a node keeps its identity when its address changes, and a
-//! certificate for an address cannot speak as a node. TLS 1.3 only, provider *ring* named
-//! explicitly (rustls has no default when two are linked), ALPN `h2` on both sides.
+//! An identity is one SPIFFE URI (`spiffe://<trust>/<role>/<name>`). Host names and addresses in
+//! certificates are ignored, so a coordinator keeps its identity when its address changes, and a
+//! certificate for an address cannot impersonate a coordinator. Both sides use only TLS 1.3 and
+//! ALPN `h2`. The *ring* provider is selected explicitly, because rustls has no default when two
+//! are linked.
 //!
-//! [`Tls`] holds leaf, key, CA bundle and deny list as one value that is swapped whole, so no
-//! connection ever sees half of a reload. Session resumption is off: a resumed session would skip
-//! the check of the certificate.
-//!
-//! A reload must also reach connections that are open (`registry`): one whose certificate is no
-//! longer accepted is ended. Otherwise a revoked identity would live as long as its TCP connection.
+//! [`Tls`] swaps the certificate, key, CA bundle and deny list as one value, so that no connection
+//! sees a partial reload. Session resumption is disabled, because it would skip the certificate
+//! check. A reload also closes open connections whose certificate is no longer accepted (see
+//! `registry`). Otherwise a revoked identity would keep its access as long as its TCP connection
+//! lasts.
 
 mod accept;
 mod connection;
@@ -51,11 +50,11 @@ use identity::CertificateInfo;
 use material::{TlsFileContents, TlsMaterial};
 use registry::TlsConnectionRegistry;
 
-/// How often [`Tls::watch_files`] looks at the files. A revoked identity must lose its open
-/// connections within a minute, so this leaves room for a few failed looks.
+/// How often [`Tls::watch_files`] checks the files. A revoked identity must lose its connections
+/// within a minute, and this interval allows for a few failed checks.
 pub const WATCH_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Where the files are. All PEM, but for `revoked`.
+/// Paths of the TLS files. All are in PEM format, except for `revoked`.
 #[derive(Clone, Debug)]
 pub struct TlsFiles {
     /// Certificate chain, leaf first.
@@ -67,7 +66,8 @@ pub struct TlsFiles {
     /// The deny list (docs/security.md). A file that does not exist denies no peer. If the file goes away
     /// while the process runs, its last content stays in force until the process ends.
     pub revoked: Option<PathBuf>,
-    /// The trust domain peers must be of; `None`: the one of the own certificate.
+    /// The trust domain that peers must belong to. `None` means the domain of this process's
+    /// certificate.
     pub trust: Option<String>,
 }
 
@@ -77,63 +77,57 @@ pub enum TlsError {
     /// A file could not be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// A file's content is not what it should be.
+    /// A file has invalid content.
     #[error("{}: {problem}", path.display())]
-    Content {
-        /// Which file.
-        path: PathBuf,
-        /// What is wrong with it.
-        problem: String,
-    },
-    /// Key and certificate do not go together, or rustls refuses them.
+    Content { path: PathBuf, problem: String },
+    /// The key does not match the certificate, or rustls rejects them.
     #[error("certificate {} and key {} cannot be used together", cert.display(), key.display())]
     Unusable {
         /// The certificate file.
         cert: PathBuf,
         /// The key file.
         key: PathBuf,
-        /// Why.
         #[source]
         source: tokio_rustls::rustls::Error,
     },
 }
 
-/// A fault of files that load. A check refuses them for a certain one; a process warns, and runs.
+/// A defect in TLS files that nevertheless load. A configuration check fails on a certain defect,
+/// whereas a running process only warns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsDefect {
-    /// False: the files work if the peers are set up for them.
+    /// False if the files can still work, provided that the peers are configured for them.
     pub is_certain: bool,
-    /// The file, the fault and its fix.
+    /// A message with the file, the defect and its fix.
     pub text: String,
 }
 
 /// How long certificates are still valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// The own leaf.
+    /// Remaining validity of this process's certificate.
     pub leaf: Duration,
-    /// The CA of the bundle that ends first.
+    /// Remaining validity of the CA in the bundle that expires first.
     pub ca: Duration,
 }
 
-/// One process's certificates and everything that was authenticated with them.
+/// A process's TLS certificates, and the open connections that were authenticated with them.
 #[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
     material: ArcSwap<TlsMaterial>,
-    /// What was wrong with the files at the last look.
+    /// The problem that the last reload found in the files, if any.
     problem: Mutex<Option<String>>,
     registry: TlsConnectionRegistry,
     stats: TlsStats,
     /// The task of [`Tls::keep_fresh`], while a handle on it exists.
     watching: Mutex<Weak<Watching>>,
-    /// Several tasks reload. Without turns, two would take the same change, or the older files would win.
+    /// Serializes reloads. Otherwise two tasks could apply the same change, or older files could
+    /// replace newer ones.
     reloading: Mutex<()>,
 }
 
@@ -168,12 +162,12 @@ impl Tls {
         }))
     }
 
-    /// Reads the files again. When they changed and are good, connections from now on use them and
-    /// open ones that they no longer accept are ended; the answer is then `true`. Also ends open
-    /// connections whose certificate ran out. Blocks on files and signatures.
+    /// Reloads the files, and returns true if they changed and are usable. New connections then use
+    /// them, and open connections that they no longer accept are closed. It also closes connections
+    /// whose certificate has expired. Blocks on file I/O and signature checks.
     ///
     /// # Errors
-    /// The files are not usable now; everything stays as it was.
+    /// The files are unusable. The previous ones stay in effect.
     pub fn reload(&self) -> Result<bool, TlsError> {
         let _turn = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
         let in_force = self.material.load_full();
@@ -196,32 +190,35 @@ impl Tls {
         outcome
     }
 
-    /// What is wrong with the files; `None` when they are as they should be. For people.
+    /// Returns a description of a problem with the TLS files, or `None` if there is none.
     pub fn problem(&self) -> Option<String> {
         let last_problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
         last_problem.or_else(|| self.material.load().deny_list_warnings().first().cloned())
     }
 
-    /// What keeps the files in force from working, by the verifiers of real connections.
+    /// Returns the defects of the loaded files, found with the same verifiers that real connections
+    /// use.
     pub fn flaws(&self) -> Vec<TlsDefect> {
         self.material.load().defects(&self.files)
     }
 
-    /// The SHA-256 of the loaded file of authorities, in hex. A rotation waits until each process shows it.
+    /// Returns the SHA-256 of the loaded CA bundle, in hex. A CA rotation waits until every process
+    /// reports the new value.
     pub fn bundle_sha256(&self) -> String {
         self.material.load().ca_sha256.clone()
     }
 
-    /// Whether the deny list names this identity itself, and not only one of its certificates.
+    /// True if the deny list contains this identity itself, as opposed to one of its certificates.
     pub fn denies_identity(&self, who: &Principal) -> bool {
         self.material.load().denies_identity(who)
     }
 
-    /// `None`: the files say what is in force.
+    /// Applies the result of a reload. `Ok(None)` means that the files are unchanged.
     fn apply_reload(&self, read: Result<Option<TlsMaterial>, TlsError>) -> Result<bool, TlsError> {
         if let Ok(Some(new)) = read {
             let before = self.material.swap(Arc::new(new));
-            // A peer knows this process by the certificate of their handshake, for as long as they talk.
+            // Peers keep the identity from the handshake for the whole connection, so a new
+            // identity needs new connections.
             if before.principal != self.principal() {
                 let (was, is) = (&before.principal, self.principal());
                 tracing::warn!(
@@ -246,8 +243,8 @@ impl Tls {
         read.map(|_| false)
     }
 
-    /// Looks at the files every `every`, for ever: spawn it, abort it to stop. Problems are logged
-    /// once, not at every look.
+    /// Reloads the files at the interval `every`, until the task is aborted. Each problem is logged
+    /// only once.
     pub async fn watch_files(self: Arc<Self>, every: Duration) {
         let mut logged = None;
         loop {
@@ -275,7 +272,7 @@ impl Tls {
     /// that share these certificates share one task. Must be called in a tokio runtime.
     pub fn keep_fresh(self: &Arc<Self>) -> Arc<Watching> {
         let mut watching = self.watching.lock().unwrap_or_else(PoisonError::into_inner);
-        // One whose runtime has ended looks at nothing any more.
+        // A task whose runtime has shut down no longer watches the files, so it must be replaced.
         if let Some(running) = watching.upgrade().filter(|running| !running.task.is_finished()) {
             return running;
         }
@@ -285,7 +282,8 @@ impl Tls {
         started
     }
 
-    /// How long the certificates in force are still valid; zero when they ran out.
+    /// Returns the remaining validity of the loaded certificates, which is zero once they have
+    /// expired.
     pub fn expires_in(&self) -> Expiry {
         let material = self.material.load();
         Expiry {
@@ -300,23 +298,23 @@ impl Tls {
         regent_core::time::WallMs(seconds.saturating_mul(1_000))
     }
 
-    /// The trust domain peers must be of.
+    /// Returns the trust domain that peers must belong to.
     pub fn trust(&self) -> String {
         self.material.load().trust.to_string()
     }
 
-    /// The principal that this process is, by its own certificate.
+    /// Returns this process's identity, according to its certificate.
     pub fn principal(&self) -> Principal {
         self.material.load().principal.clone()
     }
 
-    /// A hash of [`Tls::principal`], within this process.
+    /// Returns a hash of [`Tls::principal`], for use within this process only.
     pub(crate) fn principal_hash(&self) -> u64 {
         let principal = &self.material.load().principal;
         BuildHasherDefault::<DefaultHasher>::default().hash_one(principal)
     }
 
-    /// Open connections, in and out.
+    /// Returns the number of open connections, both inbound and outbound.
     pub fn open_connections(&self) -> usize {
         self.registry.len()
     }
@@ -331,7 +329,7 @@ impl Tls {
     }
 }
 
-/// An error and its sources in one line.
+/// Formats an error and its sources on one line.
 fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -343,7 +341,7 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// What a certificate says that outlives its bytes.
+/// Parses the identity, serial number, fingerprints and validity of a DER certificate.
 fn parse_certificate(der: &[u8]) -> Result<CertificateInfo, IdentityError> {
     CertificateInfo::read(der)
 }

@@ -1,4 +1,5 @@
-//! TLS for a port without logins: the server shows a certificate, and asks for none.
+//! TLS for a port without client authentication: the server presents a certificate and requests
+//! none.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,15 +16,16 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use super::material::{chain, private_key, read};
 use super::{TlsError, WATCH_INTERVAL};
 
-/// A certificate of any authority, with its key.
+/// A server certificate from any CA, with its key.
 pub struct PublicTls {
     cert: PathBuf,
     key: PathBuf,
-    /// The last usable pair, and when the files were read.
+    /// The last usable configuration, and when the files were last read.
     loaded: Mutex<(Option<Arc<ServerConfig>>, Option<Instant>)>,
 }
 
-/// For a client of such a port that trusts the authorities in this PEM text.
+/// Returns a client configuration that trusts the CAs in the PEM text `bundle` and presents no
+/// certificate.
 pub fn client_trusting(bundle: &str) -> Option<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle.as_bytes()).flatten());
@@ -34,7 +36,7 @@ pub fn client_trusting(bundle: &str) -> Option<ClientConfig> {
 
 fn configure(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     let (chain, secret) = (chain(cert)?, private_key(key, &read(key)?)?);
-    // Load balancers and monitors of older distributions speak TLS 1.2.
+    // Allow TLS 1.2, which load balancers and monitors on older distributions still use.
     ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|it| it.with_no_client_auth().with_single_cert(chain, secret))
@@ -43,22 +45,23 @@ fn configure(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
 }
 
 impl PublicTls {
-    /// Reads the files. Unusable ones fail only the handshakes, and stop no program.
+    /// Reads the files. If they are unusable, handshakes fail but the program keeps running.
     pub fn new(cert: &Path, key: &Path) -> Self {
         let it = Self { cert: cert.into(), key: key.into(), loaded: Mutex::default() };
         it.current_config();
         it
     }
 
-    /// Why these files are unusable.
+    /// Returns the reason why these files are unusable, or `None` if they are usable.
     pub fn config_error(cert: &Path, key: &Path) -> Option<TlsError> {
         configure(cert, key).err()
     }
 
-    /// Shakes hands with a client. Renewed files count after [`WATCH_INTERVAL`].
+    /// Performs the TLS handshake with a client. Renewed files take effect within
+    /// [`WATCH_INTERVAL`].
     ///
     /// # Errors
-    /// The handshake's.
+    /// The handshake failed, or there is no usable certificate.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,

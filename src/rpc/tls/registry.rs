@@ -1,5 +1,5 @@
-//! The open connections and the certificates they were let in with, so that a reload can end those
-//! that would not be let in now.
+//! Tracks open connections and their peers' certificates, so that a reload can close the
+//! connections that would no longer be accepted.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ pub(super) struct TlsConnectionRegistry {
     next: AtomicU64,
 }
 
-/// A connection's place in the registry; leaves it when dropped.
+/// A connection's entry in the registry, which is removed on drop.
 #[derive(Debug)]
 pub(super) struct ConnectionRegistration {
     id: u64,
@@ -72,8 +72,8 @@ impl TlsConnectionRegistry {
         table.values().for_each(|open| see(&open.facts));
     }
 
-    /// Ends every connection that `material` would not let in; returns how many. Signatures are
-    /// verified outside the lock, so accepting goes on meanwhile.
+    /// Closes every connection that `material` would refuse, and returns their number. Signatures
+    /// are verified outside the lock, so that new connections can be accepted meanwhile.
     pub fn end_unaccepted(&self, material: &TlsMaterial) -> u64 {
         self.end(|open| material.accepts(&open.chain, &open.facts))
     }
@@ -86,7 +86,7 @@ impl TlsConnectionRegistry {
         all.iter().for_each(|kill| kill.kill());
     }
 
-    /// Ends every connection whose certificate has run out.
+    /// Closes every connection whose peer's certificate has expired, and returns their number.
     pub fn end_expired(&self) -> u64 {
         let now = wall_seconds();
         self.end(|open| match open.facts.not_after < now {

@@ -1,4 +1,5 @@
-//! Which peers get in and which do not, with real certificates and connections.
+//! Tests which TLS peers are accepted and which are rejected, using real certificates and
+//! connections.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,8 +1,9 @@
-//! What the dialling side demands: a chain to a trusted CA, and the identity of a node.
+//! Verifies a server's certificate: it must chain to a trusted CA and carry a coordinator's
+//! identity.
 //!
-//! Names and addresses of the certificate are not looked at; the identity is the SPIFFE URI. So a
-//! lab on loopback works like a cluster over regions, and a client certificate (which a trusted CA
-//! signed, too) can never answer as a node.
+//! Only the SPIFFE URI determines the identity, and host names and addresses are ignored. A test
+//! cluster on loopback therefore works like one that spans regions, and a client certificate from
+//! the same CA can never impersonate a coordinator.
 
 use std::sync::Arc;
 
@@ -25,16 +26,17 @@ use super::deny::DenyList;
 use super::identity::CertificateInfo;
 use super::parse_certificate;
 
-/// The peer that must answer at the other end.
+/// The identity that a server must present.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExpectPeer {
-    /// Any node of the trust domain: for clients that only know addresses.
+    /// Any coordinator in the trust domain. Used by clients, which know only addresses.
     AnyNode,
-    /// Exactly this node: among nodes, where an answer in another's name would be a false vote.
+    /// Exactly this coordinator. Used between coordinators, where a response from the wrong one
+    /// would be a false Raft vote.
     Node(NodeId),
 }
 
-/// What both sides demand of a peer's certificate.
+/// The requirements that both clients and servers apply to a peer's certificate.
 #[derive(Debug)]
 pub(super) struct PeerRules {
     pub roots: Arc<RootCertStore>,
@@ -44,7 +46,7 @@ pub(super) struct PeerRules {
 }
 
 impl PeerRules {
-    /// Whether the deny list lets this certificate in, with the authorities of its chain.
+    /// Checks that neither the certificate nor any CA in its chain is on the deny list.
     pub fn check_deny_list(
         &self,
         own: &CertificateInfo,
@@ -62,7 +64,7 @@ impl PeerRules {
     }
 }
 
-/// Verifies a node's certificate by CA and SPIFFE URI.
+/// Verifies a coordinator's certificate by its CA and SPIFFE URI.
 #[derive(Debug)]
 pub(super) struct CoordinatorCertVerifier {
     rules: Arc<PeerRules>,

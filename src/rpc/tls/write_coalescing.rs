@@ -1,8 +1,8 @@
-//! Writes of one turn of the scheduler go out together.
+//! Coalesces the writes of one scheduler round into a single write.
 //!
-//! HTTP/2 flushes after each frame that it is handed, and each flush is a record of TLS and a call
-//! of the kernel. Where a thousand streams are told the same thing, a connection is handed hundreds of
-//! frames one after the other by as many tasks: it lets those run first, and then writes once.
+//! HTTP/2 flushes after every frame, and each flush costs a TLS record and a system call. When a
+//! thousand streams receive the same update, hundreds of tasks write to one connection in quick
+//! succession. A flush therefore yields to those tasks first, and then writes once.
 
 use std::io;
 use std::pin::Pin;
@@ -10,19 +10,20 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What is gathered at most: one record of TLS.
+/// Maximum size of the buffer, which is one TLS record.
 const MAX_BUFFERED_BYTES: usize = 16 * 1024;
-/// What is kept of the buffer: there are many connections, and most are quiet.
+/// Buffer capacity to keep after a flush. It is small because there are many connections, and most
+/// are idle.
 const RETAINED_CAPACITY: usize = 512;
 
-/// A stream that writes when it is flushed, or when much is gathered.
+/// A stream that buffers writes until it is flushed or its buffer is full.
 #[derive(Debug)]
 pub(super) struct CoalescingStream<S> {
     stream: S,
     buffer: Vec<u8>,
-    /// Of that, what is written.
+    /// Number of buffered bytes that have already been written.
     written: usize,
-    /// A flush has let the other tasks run first.
+    /// True if the current flush has already yielded to other tasks.
     has_yielded: bool,
 }
 
@@ -109,7 +110,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     }
 
     fn is_write_vectored(&self) -> bool {
-        // Several parts are one write, whatever is below.
+        // The buffer combines the slices, even if the underlying stream has no vectored writes.
         true
     }
 }

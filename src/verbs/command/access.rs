@@ -1,4 +1,5 @@
-//! `regent bindings` and `regent can`: rights by resource.
+//! Implements `regent bindings`, which restricts an identity to certain services and elections, and
+//! `regent can`, which checks a permission.
 
 use regent_core::authz::Permission as Right;
 use regent_core::state::version::ACCESS_CONTROL_LEVEL;
@@ -12,7 +13,7 @@ use crate::error::{CliError, CliResult};
 use crate::render::json;
 use crate::render::table::TextTable;
 
-/// The verbs that need each right.
+/// Each permission with the space-separated names of the commands that require it.
 const COMMANDS_BY_PERMISSION: [(Right, &str); 13] = [
     (Right::StatusRead, "status"),
     (Right::MembersWrite, "members bindings"),
@@ -105,7 +106,8 @@ async fn open(context: &CommandContext, what: &str) -> CliResult<ClusterClient> 
     Ok(cluster)
 }
 
-/// A certificate and the deny list have `spiffe://TRUST_DOMAIN/` before the identity.
+/// Removes the prefix `spiffe://TRUST_DOMAIN/`, which an identity has in certificates and in the
+/// deny list.
 fn strip_spiffe_prefix(identity: &str) -> String {
     let path = identity.strip_prefix("spiffe://").and_then(|it| it.split_once('/'));
     path.map_or(identity, |(_, rest)| rest).to_owned()
@@ -135,7 +137,7 @@ fn as_table(bindings: &[v1::Binding]) -> TextTable {
     table
 }
 
-/// Runs a verb of `bindings`.
+/// Runs a subcommand of `regent bindings`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = open(context, "bindings").await?;
     match verb {
@@ -203,7 +205,7 @@ fn required_permission(verb: &str) -> CliResult<Right> {
     })
 }
 
-/// Runs `can`.
+/// Runs `regent can`, which checks whether an identity is permitted to run a command.
 pub async fn can(context: &CommandContext, args: Can) -> CliResult {
     let right = required_permission(&args.verb)?.as_str();
     if args.verb == "evacuate" && !args.resource.is_empty() {

@@ -1,4 +1,5 @@
-//! `regent services apply`: declares the services and pairs of a file or a directory.
+//! Implements `regent services apply`, which sends the declarations in a file or directory to the
+//! coordinators. A declaration describes a service or an active-active pair of services.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 use crate::render::diff::{self, FieldDifference};
 use crate::render::json;
 
-/// Ends the search in directories whose links form a circle.
+/// Maximum directory depth of the search for files, which stops loops of symbolic links.
 const MAX_DEPTH: u32 = 16;
 
 /// Options of `services apply`.
@@ -65,7 +66,8 @@ impl ParsedDeclaration {
         }
     }
 
-    /// Returns whether the declaration differs from the stored one.
+    /// Sends the declaration to the coordinators. Returns true if it differed from the stored
+    /// declaration.
     async fn apply(
         self,
         context: &CommandContext,
@@ -117,7 +119,8 @@ pub(super) async fn apply(context: &CommandContext, args: Apply) -> CliResult {
     Err(CliError { rule: Some("drift".into()), ..error })
 }
 
-/// The `*.toml` files below `dir`. Names that begin with a dot belong to Git, editors and mounts.
+/// Collects the `*.toml` files under `dir`. Skips names that begin with a dot, which belong to Git,
+/// editors and volume mounts.
 fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> CliResult {
     let failed = || format!("cannot read {}", dir.display());
     if depth > MAX_DEPTH {
@@ -138,7 +141,8 @@ fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> CliResult {
     Ok(())
 }
 
-/// All declarations below `dir`, with the services before the pairs that name them.
+/// Reads all declarations under `dir`. Services are sorted before the active-active pairs that
+/// refer to them.
 fn read_directory(dir: &Path) -> CliResult<Vec<ParsedDeclaration>> {
     let mut files = Vec::new();
     find_files(dir, 0, &mut files)?;
@@ -168,7 +172,8 @@ fn read_directory(dir: &Path) -> CliResult<Vec<ParsedDeclaration>> {
     Ok(all)
 }
 
-/// A refused declaration does not hold back the others. Returns the names of those that differ.
+/// Applies all declarations in a directory, and continues if one is refused. Returns the names of
+/// those that differed from the stored declarations.
 async fn apply_directory(context: &CommandContext, args: &Apply) -> CliResult<Vec<String>> {
     if args.expect_revision.is_some() {
         return Err(CliError::usage("--expect-revision needs a single file").because(
@@ -301,7 +306,8 @@ async fn apply_service(
     Ok(changed)
 }
 
-/// The service as it is declared now, if it is.
+/// Returns the service's current declaration as JSON, or `None` if it does not exist or cannot be
+/// read.
 async fn current_declaration(cluster: &ClusterClient, name: &str) -> Option<Value> {
     let request = v1::GetServiceRequest { name: name.to_owned(), read: None };
     let answer = cluster.call("read the current declaration", method::GET_SERVICE, &request);

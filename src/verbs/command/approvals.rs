@@ -1,4 +1,5 @@
-//! `regent approvals`, `approve` and `deny`: approval requests, and their answers.
+//! Implements `regent approvals`, `regent approve` and `regent deny`, which list, show and vote on
+//! approval requests.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -98,7 +99,7 @@ pub struct VoteArgs {
     pub reason: String,
 }
 
-/// Runs a verb of `approvals`.
+/// Runs a subcommand of `regent approvals`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let (service, all, read) = match verb {
@@ -134,7 +135,8 @@ async fn list(
     cluster.call("list the approvals", method::LIST_APPROVALS, &request).await
 }
 
-/// The screens of the open requests that belong to no role change.
+/// Renders the open approval requests that are not for a failover or switchover, such as those for
+/// restores and policy changes.
 async fn render_other_requests(
     cluster: &ClusterClient,
     rows: &[v1::Operation],
@@ -177,8 +179,8 @@ async fn show(context: &CommandContext, cluster: &ClusterClient, service: &str) 
     Ok(())
 }
 
-/// Shows the request of a failover that was just announced. The failover has begun, so nothing here is an
-/// error.
+/// Waits about 4 s for the failover `operation` to open an approval request, and prints the
+/// request. Errors are ignored, because the failover has already started.
 pub async fn show_pending_request(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -205,7 +207,7 @@ pub async fn show_pending_request(
     }
 }
 
-/// One row for each request, and below them the texts of the requests.
+/// Renders a table with one row for each approval request, followed by the text of each request.
 fn render_request_list(rows: &[v1::Operation]) -> String {
     let mut texts = TextTable::pairs().fit_to_screen();
     let mut table = TextTable::new([
@@ -247,12 +249,12 @@ fn render_request_list(rows: &[v1::Operation]) -> String {
     format!("{table}\n{texts}")
 }
 
-/// Runs `approve`.
+/// Runs `regent approve`.
 pub async fn approve(context: &CommandContext, args: Approve) -> CliResult {
     submit_vote(context, args.answer, true, args.unproven_fence).await
 }
 
-/// Runs `deny`.
+/// Runs `regent deny`.
 pub async fn deny(context: &CommandContext, args: VoteArgs) -> CliResult {
     submit_vote(context, args, false, false).await
 }
@@ -281,7 +283,7 @@ async fn submit_vote(
         .await?;
     print_vote_result(context, approval, granted, &answered);
     if let Some(asked) = answered.approval.as_ref().filter(|it| is_promotion_request(it)) {
-        // The vote has counted, so a failure to fetch the advice is no error.
+        // The vote is already recorded, so a failure to fetch the follow-up advice is ignored.
         let seen = explanation::fetch(&cluster, &args.service).await.ok();
         if let Some(note) = advice_after_vote(asked, seen.and_then(|it| it.health).as_ref()) {
             context.out.note(&note);
@@ -290,7 +292,8 @@ async fn submit_vote(
     Ok(())
 }
 
-/// What follows the vote that has decided a failover. `health` is from after that vote.
+/// Returns the advice to print after a vote has decided a failover request, if any. `health` must
+/// have been read after that vote.
 fn advice_after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -> Option<String> {
     let step = |code: &str| {
         let mut steps = health?.problems.iter().filter_map(|it| it.next.as_ref());
@@ -309,8 +312,9 @@ fn advice_after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -
     step("next_waive_proof")
 }
 
-/// Prints the risk before an approval that waives the fence although the approver did not pass the flag. If
-/// the requests cannot be listed, the vote itself reports the problem.
+/// Prints a warning if approving would promote without proof that the old primary has stopped,
+/// although the approver did not pass `--unproven-fence`. A failure to list the requests is
+/// ignored, because the vote itself will report the problem.
 async fn warn_of_waiver(context: &CommandContext, cluster: &ClusterClient, args: &VoteArgs) {
     let request = v1::ListApprovalsRequest { service: args.service.clone(), ..Default::default() };
     let Ok(listed) = list(cluster, request).await else { return };
@@ -323,7 +327,8 @@ async fn warn_of_waiver(context: &CommandContext, cluster: &ClusterClient, args:
     }
 }
 
-/// The risk of a pending request whose plain approval waives the fence.
+/// Returns a split-brain warning if the request is pending and a plain approval would promote
+/// without proof that the old primary has stopped.
 fn waiver_risk(row: &v1::Operation) -> Option<String> {
     let asked = row.approval.as_ref().filter(|it| it.without_out && it.answer.is_none())?;
     let (candidate, old) = (&asked.candidate, &row.from);
@@ -335,7 +340,8 @@ fn waiver_risk(row: &v1::Operation) -> Option<String> {
     })
 }
 
-/// Says where the request stands. An older node does not tell: there each answer decides.
+/// Prints the state of an approval request after a vote. Older coordinators do not return the
+/// state, but there a single vote decides the request.
 fn print_vote_result(
     context: &CommandContext,
     id: u64,
@@ -367,7 +373,8 @@ fn print_vote_result(
     });
 }
 
-/// Whether a yes makes another primary after a fence. An older node sends no code, and asks nothing else.
+/// True if approving the request leads to fencing the primary and promoting another instance. Older
+/// coordinators send no reason code, and request approval only for such failovers.
 fn is_promotion_request(asked: &v1::Approval) -> bool {
     asked.question_reason.as_ref().is_none_or(|it| {
         !matches!(it.code.as_str(), "ask_cutover" | "ask_policy" | "ask_source_stopped")

@@ -1,7 +1,7 @@
-//! `regent audit ...`: shows each change with its author, and checks that no record was changed
-//! since.
+//! Implements `regent audit`, which lists and exports the audit log and checks that no record has
+//! been modified.
 //!
-//! `verify` trusts no node: it recomputes every hash here.
+//! `verify` trusts no coordinator: it recomputes every hash locally.
 
 use std::io::{BufRead, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -85,7 +85,7 @@ pub struct Range {
     pub limit: u64,
 }
 
-/// Runs one of them.
+/// Runs a subcommand of `regent audit`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     if let Verb::Verify { file: Some(path), from } = &verb {
         return verify_file(context, path, *from);
@@ -124,7 +124,8 @@ async fn list(context: &CommandContext, cluster: &ClusterClient, range: Range) -
                     record.why_reason.as_ref().map_or(&record.why, |it| &it.text).clone(),
                 ]);
             }
-            // In a pipe each record is one line, for grep.
+            // Fit the table only to a terminal. In a pipe, each record stays on one line for
+            // `grep`.
             if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
                 table.fit_to_screen()
             } else {
@@ -135,7 +136,8 @@ async fn list(context: &CommandContext, cluster: &ClusterClient, range: Range) -
     Ok(())
 }
 
-/// Changes of the membership are Raft's own entries and carry no wall clock.
+/// Formats a record's timestamp. Returns an empty string for 0, because Raft membership changes
+/// carry no wall-clock time.
 fn format_timestamp(at_ms: u64) -> String {
     if at_ms == 0 { String::new() } else { text::timestamp(at_ms) }
 }
@@ -151,7 +153,7 @@ async fn export(
         Some(path) => format!("cannot write {}", path.display()),
         None => "cannot write to stdout".to_owned(),
     };
-    // On a terminal of its own the bar would stand between the records.
+    // Hide the progress bar when exporting to stdout, where it would be mixed with the records.
     let bar = match &file {
         Some(_) => {
             let head = head(cluster).await?.number;
@@ -159,7 +161,8 @@ async fn export(
         }
         None => progress::hidden(),
     };
-    // An earlier export may be the only copy of its records, and half an export verifies like a whole one.
+    // Write to a temporary file first. The file being replaced may be the only copy of its records,
+    // and a truncated export would still pass verification.
     let staged_file = file.as_deref().map(StagedFile::for_path).transpose().or_usage(what)?;
     let mut sink: Box<dyn Write + Send> = match &staged_file {
         Some(staged_file) => Box::new(BufWriter::new(staged_file.file())),
@@ -206,8 +209,9 @@ async fn export(
     Ok(())
 }
 
-/// The number before which `missing` records were deleted and not lost. It is asked for after the records,
-/// because the retention moves on while they are read. Without an answer they count as lost.
+/// Returns the number of the oldest retained record; `missing` records before it were deleted by
+/// the retention limit, not lost. Call this after reading the records, because retention advances
+/// meanwhile. Returns 1 if the query fails, so that all missing records count as lost.
 async fn first_retained_record(cluster: &ClusterClient, missing: &[(u64, u64)]) -> u64 {
     if missing.is_empty() {
         return 1;
@@ -219,7 +223,7 @@ fn retention_message(kept_from: u64) -> String {
     format!("the retention limit (audit.keep_records) has deleted the records before {kept_from}")
 }
 
-/// The numbers that an export has passed over.
+/// Tracks the record numbers that are missing from an export.
 struct RecordGaps {
     next_expected: u64,
     /// First and last number of each gap.
@@ -238,7 +242,9 @@ impl RecordGaps {
         self.next_expected = number.saturating_add(1);
     }
 
-    /// Forgets the part of a leading gap that lies before `kept_from`, and returns its last number.
+    /// Removes the records before `kept_from` from a gap at the start of the log, because the
+    /// retention limit deleted them. Returns the last removed number, or `None` if there is no such
+    /// gap.
     fn take_deleted(&mut self, kept_from: u64) -> Option<u64> {
         let gap = self.missing.first_mut().filter(|gap| gap.0 == 1 && kept_from > 1)?;
         let last = gap.1.min(kept_from - 1);
@@ -248,7 +254,7 @@ impl RecordGaps {
     }
 }
 
-/// Names the records of `gaps`.
+/// Formats ranges of missing records, such as "record 3, records 7 to 9".
 pub fn describe_gaps(gaps: &[(u64, u64)]) -> String {
     let one = |(first, last): &(u64, u64)| match first == last {
         true => format!("record {first}"),
@@ -263,7 +269,8 @@ async fn verify(
     asked: Option<u64>,
 ) -> CliResult {
     let from = asked.unwrap_or(1).max(1);
-    // The head first: records may be added meanwhile, but none may be missing.
+    // Read the head of the chain first. Records may be added during the check, but all records up
+    // to this head must exist.
     let head = head(cluster).await?;
     let bar = progress::count_bar(context.out, "records", head.number);
     let mut chain = ChainVerifier { head_number: head.number, ..ChainVerifier::new(Some(from)) };
@@ -285,7 +292,7 @@ async fn verify(
     Ok(())
 }
 
-/// Verifies an export, without any cluster.
+/// Verifies an exported audit log without contacting a coordinator.
 fn verify_file(context: &CommandContext, path: &Path, from: Option<u64>) -> CliResult {
     let what = || format!("cannot read {}", path.display());
     let file = std::fs::File::open(path).or_usage(what)?;
@@ -313,13 +320,14 @@ fn verify_file(context: &CommandContext, path: &Path, from: Option<u64>) -> CliR
     Ok(())
 }
 
-/// A record that a node has sent.
+/// Converts an audit record from its protobuf form.
 pub fn record_from_proto(record: v1::AuditRecord) -> CliResult<AuditRecord> {
     audit::record_from_proto(record)
         .or_internal(|| "the coordinator sent a malformed audit record".to_owned())
 }
 
-/// Reads a line that [`json::audit`] wrote.
+/// Parses one line of an export, as [`json::audit`] wrote it. Returns `None` if the line is
+/// malformed.
 fn parse_exported_record(line: &str) -> Option<AuditRecord> {
     let value: Value = serde_json::from_str(line).ok()?;
     let number = |name: &str| value.get(name)?.as_u64();
@@ -340,19 +348,22 @@ fn parse_exported_record(line: &str) -> Option<AuditRecord> {
     })
 }
 
-/// The chain as far as it was followed.
+/// Verifies the hash chain of the audit log, one record at a time.
 #[derive(Default)]
 struct ChainVerifier {
     walk: AuditChainVerifier,
-    /// The node says that a retention has deleted the records before this one.
+    /// Number of the oldest record that the coordinator retains. The retention limit has deleted
+    /// all earlier records.
     first_retained: u64,
-    /// The record whose hash is compared with the head that was asked for before.
+    /// Number of the newest record when verification began. Its hash is compared with the head hash
+    /// that the coordinator reported then.
     head_number: u64,
     head_hash: Option<AuditHash>,
 }
 
 impl ChainVerifier {
-    /// `from` is the record that it must begin with; `None`: any, as in an export of what is new.
+    /// Creates a verifier for a chain that must begin with record number `from`. `None` accepts any
+    /// first record, as in an incremental export.
     fn new(from: Option<u64>) -> Self {
         Self { walk: AuditChainVerifier::new(from), ..Self::default() }
     }

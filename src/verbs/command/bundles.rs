@@ -1,4 +1,5 @@
-//! Which nodes and agents have loaded a bundle of authorities, for `regent pki rotate`.
+//! Checks which coordinators and agents have loaded a CA bundle, so that `regent pki rotate` can
+//! tell whether its next step is safe.
 
 use std::path::Path;
 
@@ -9,18 +10,20 @@ use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 
-/// The processes of a cluster, by name.
+/// Names of the cluster's coordinators and agents, grouped by whether they have loaded a given CA
+/// bundle.
 #[derive(Default)]
 pub struct BundleRollout {
     pub loaded: Vec<String>,
-    /// They have another bundle.
+    /// Processes that have loaded a different bundle.
     pub lacking: Vec<String>,
-    /// They do not answer, or run an older release.
+    /// Processes that do not respond, or whose release is too old to report the bundle.
     pub unknown: Vec<String>,
 }
 
 impl BundleRollout {
-    /// Asks the nodes, and through their leader the agents.
+    /// Compares the SHA-256 hash of the `bundle` file with the hash that each coordinator and agent
+    /// reports.
     pub async fn fetch(context: &CommandContext, bundle: &Path) -> CliResult<Self> {
         let bytes = std::fs::read(bundle).map_err(|error| {
             CliError::refused(format!("cannot read {}", bundle.display()))
@@ -51,7 +54,8 @@ impl BundleRollout {
         Ok(all)
     }
 
-    /// Why the next step of a rotation could cut a process off.
+    /// Lists the processes that the next step of a CA rotation could lock out, or returns `None` if
+    /// all have loaded the bundle.
     pub fn rotation_risk(&self) -> Option<String> {
         let parts = [
             ("have not loaded bundle.crt", &self.lacking),

@@ -1,9 +1,9 @@
-//! Reads the file of a service for the verbs that take one.
+//! Reads a service's declaration file for the commands that take one as an argument.
 
 use crate::declare::{self, Declaration};
 use crate::error::{CliResult, ErrorContext as _};
 
-/// Reads a declaration from a file, or with `-` from the standard input.
+/// Reads and parses a service declaration from `file`, or from standard input if `file` is `-`.
 pub fn read_declaration(file: &std::path::Path) -> CliResult<Declaration> {
     declare::parse(&file.display().to_string(), &read_file_or_stdin(file)?)
 }

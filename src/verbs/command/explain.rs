@@ -1,4 +1,5 @@
-//! `regent explain`: what the leader knows of a service, what it would do, and what prevents it.
+//! `regent explain`: shows the Raft leader's view of a service, what the leader would do next, and
+//! what prevents that.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::context::CommandContext;
 use crate::error::CliResult;
 use crate::render::{health, role, text};
 
-/// After this long without an answer, the verb checks whether there can be a leader.
+/// Interval at which the command checks for a lost coordinator majority while it waits for the
+/// leader's response.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `explain`.
@@ -29,7 +31,7 @@ pub struct Args {
     pub service: String,
 }
 
-/// Runs it.
+/// Runs `regent explain`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let answer = tokio::select! {
@@ -49,7 +51,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// Returns once a majority of the coordinators is missing. A mere election is worth the wait.
+/// Returns only when there is no Raft leader and a majority of the coordinators is unreachable.
+/// During an ordinary election it keeps waiting.
 async fn wait_for_quorum_loss(cluster: &ClusterClient, service: &str) -> ClusterStatus {
     loop {
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
@@ -62,7 +65,7 @@ async fn wait_for_quorum_loss(cluster: &ClusterClient, service: &str) -> Cluster
     }
 }
 
-/// The summary without the advice to run this verb.
+/// Formats the service's health summary, omitting any advice to run `regent explain`.
 fn health_summary(mut it: v1::ServiceHealth) -> String {
     for problem in &mut it.problems {
         problem.next.take_if(|next| matches!(&*next.code, "next_explain" | "next_wait_or_explain"));

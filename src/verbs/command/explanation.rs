@@ -1,4 +1,5 @@
-//! Asks the leader for its explanation of a service.
+//! Fetches and interprets the response of the `Explain` RPC, which is the Raft leader's detailed
+//! view of one service. Several commands use it to check whether the primary accepts writes.
 
 use std::time::Duration;
 
@@ -11,18 +12,19 @@ use crate::connect::ClusterClient;
 use crate::error::CliResult;
 use crate::render::{health, json, role};
 
-/// Asks the leader.
+/// Calls the `Explain` RPC for `service`.
 ///
 /// # Errors
-/// No node answered, or there is no such service.
+/// Fails if no coordinator responds or the service does not exist.
 pub async fn fetch(cluster: &ClusterClient, service: &str) -> CliResult<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
     let what = format!("explain {service:?}");
     cluster.call(&what, method::EXPLAIN, &request).await
 }
 
-/// Whether the primary accepts writes, proven by a test commit that is younger than `within`. Open routes do
-/// not prove that, because commits can wait for a standby or for a hard RPO.
+/// Returns true if a test commit on the primary succeeded less than `within` ago and the service is
+/// not reported as unwritable. Routing clients to the primary is not enough evidence, because
+/// commits can still block on a standby or on a hard RPO.
 pub(super) fn has_recent_commit(answer: &v1::ExplainResponse, within: Duration) -> bool {
     let Some(role) = answer.role.as_ref().filter(|it| it.holder_live && it.routes_open) else {
         return false;
@@ -38,7 +40,7 @@ pub(super) fn has_recent_commit(answer: &v1::ExplainResponse, within: Duration) 
         && answer.health.as_ref().is_none_or(|it| it.writes() == Some(WriteAvailability::Ok))
 }
 
-/// Why [`has_committed`] is false.
+/// Returns a message that explains why `has_recent_commit` is false.
 pub(super) fn no_commit_reason(answer: &v1::ExplainResponse) -> String {
     let down = answer.health.as_ref().filter(|it| it.writes() != Some(WriteAvailability::Ok));
     match down.and_then(|it| it.problems.first()) {
@@ -47,7 +49,7 @@ pub(super) fn no_commit_reason(answer: &v1::ExplainResponse) -> String {
     }
 }
 
-/// The whole answer for programs.
+/// Converts the `Explain` response to the JSON output format.
 pub fn as_json(answer: &v1::ExplainResponse) -> Value {
     let report = answer
         .report

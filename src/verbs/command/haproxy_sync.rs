@@ -1,9 +1,9 @@
-//! `regent haproxy-sync`: tells HAProxy of a new primary at once. HAProxy's own checks would notice
-//! it only at their next turn.
+//! `regent haproxy-sync`: notifies HAProxy of a new primary immediately, instead of leaving the
+//! change to HAProxy's next health check.
 //!
-//! It changes only the *health* of servers, which HAProxy's checks go on to judge, and nothing that
-//! would stay. If this process is gone or wrong, the checks alone decide, as if it had never been
-//! there.
+//! It steers writes only by setting the health state of servers, which HAProxy's own checks later
+//! overwrite. If this process dies or is wrong, those checks alone therefore decide where writes
+//! go. It also sets the weights of the read backend.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,13 +21,14 @@ use crate::context::CommandContext;
 use crate::error::{CliErrorKind, CliResult};
 use crate::render::text;
 
-/// HAProxy answers its socket in its event loop.
+/// Timeout for a request on HAProxy's stats socket. It is short because HAProxy responds directly
+/// from its event loop.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two tries to reach a HAProxy that does not answer.
+/// Delay before retrying a failed update of HAProxy.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// HAProxy's answer for a server that its configuration does not have.
 const UNKNOWN_SERVER: &str = "No such server.";
-/// Most bytes of an answer: it is empty if all went well.
+/// Maximum number of bytes read from a response of HAProxy. The response is empty on success.
 const MAX_RESPONSE_BYTES: u64 = 4_096;
 
 /// Options of `haproxy-sync`.
@@ -54,7 +55,7 @@ pub struct Args {
     pub name: Option<String>,
 }
 
-/// Runs it until it is told to end.
+/// Runs `regent haproxy-sync` until it receives a stop signal.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let mut stop = crate::context::ShutdownSignals::listen()?;
@@ -68,15 +69,17 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
         router: Some(args.name.unwrap_or_else(|| default_router_name("haproxy-sync"))),
     };
     let mut follower = RouteFollower::new(&cluster, subscription);
-    // Weights are set only while some differ, and once after that: a site may have set its own.
+    // Weights are sent only while one of them is reduced, and once more afterwards, because
+    // operators may have configured their own.
     let mut weighed = false;
-    // The newest table, while HAProxy was not told of it.
+    // The newest routing table, if it has not been sent to HAProxy yet.
     let mut pending_routes: Option<v1::Routes> = None;
     loop {
         tokio::select! {
             next = follower.next() => match next {
                 Ok((_, routes)) => pending_routes = Some(routes),
-                // This process goes on without the nodes, as HAProxy does.
+                // Like HAProxy itself, this process keeps running while the coordinators are
+                // unreachable.
                 Err(error) if error.kind == CliErrorKind::Unreachable => {
                     tracing::warn!(%error,
                         "no coordinator is reachable; HAProxy relies on its own health checks \
@@ -95,7 +98,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
             continue;
         }
         if let Err(why) = commands.push(&args.socket).await {
-            // HAProxy's own checks decide meanwhile.
+            // Until the retry succeeds, HAProxy relies on its own health checks.
             tracing::warn!(why, "could not send the new routes to HAProxy; retrying");
             pending_routes = Some(routes);
             continue;
@@ -105,7 +108,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
         if let Some(weights) =
             weight_commands(&routes).filter(|now| std::mem::replace(&mut weighed, now.1) || now.1)
         {
-            // The configuration need not have a section for reads, so the answer does not matter.
+            // HAProxy's configuration may have no read backend, so the text of the response is
+            // ignored.
             if send_commands(&args.socket, &weights.0).await.is_err() {
                 (weighed, pending_routes) = (true, Some(routes));
             }
@@ -125,18 +129,19 @@ fn print_primary(context: &CommandContext, routes: &v1::Routes) {
     );
 }
 
-/// What HAProxy is told.
+/// HAProxy socket commands that mark the primary as up and all other servers as down.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct HealthCommands {
-    /// For the servers that take no writes, joined by semicolons.
+    /// Commands that mark the non-primary servers as down, joined by semicolons.
     down: String,
-    /// For the primary, if there is one.
+    /// Command that marks the primary as up, or `None` if there is no primary.
     up: Option<String>,
 }
 
 impl HealthCommands {
-    /// Down before up: while two servers are up, HAProxy rejects all sessions. HAProxy may lack a server
-    /// that takes no writes, such as one that was added later. It must have the primary.
+    /// Sends the `down` commands before the `up` command, because HAProxy rejects all sessions
+    /// while two servers are up. A non-primary server that HAProxy does not know, such as a
+    /// recently added one, is tolerated; an unknown primary is an error.
     async fn push(&self, socket: &Path) -> Result<(), String> {
         let refused = |response: &str| format!("{}: {response}", socket.display());
         if !self.down.is_empty() {
@@ -154,15 +159,17 @@ impl HealthCommands {
     }
 }
 
-/// The commands for HAProxy; `None`: none, so HAProxy keeps its state.
+/// Builds the health commands for a routing table. Returns `None`, so that HAProxy keeps its state,
+/// if no primary is advertised but the primary may continue in failsafe mode (without the
+/// coordinators).
 fn health_commands(backend: &str, routes: &v1::Routes) -> Option<HealthCommands> {
     if routes.write.is_none() && routes.holds {
         return None;
     }
     if routes.drains {
-        // HAProxy could hold its clients only in a way that would last even if this process died.
-        // Sessions go on until the fence ends them. Nothing is to be done before the fence, so it
-        // need not wait.
+        // A switchover is draining clients. HAProxy could pause them only with a setting that would
+        // outlive this process, so nothing is sent and the switchover need not wait. Sessions
+        // continue until the old primary is fenced.
         return Some(HealthCommands::default());
     }
     let primary = routes.write.as_ref().map(|one| one.instance.as_str());
@@ -174,7 +181,8 @@ fn health_commands(backend: &str, routes: &v1::Routes) -> Option<HealthCommands>
     Some(HealthCommands { down: down.collect::<Vec<_>>().join(";"), up })
 }
 
-/// The commands that set the weights of the read section, and whether any weight is below the full one.
+/// Returns the commands that set the weights of the read backend, and whether any weight is
+/// reduced.
 fn weight_commands(routes: &v1::Routes) -> Option<(String, bool)> {
     let section = haproxy::section_name(&routes.service.parse().ok()?);
     let set = |one: &v1::RouteEndpoint| {
@@ -184,7 +192,8 @@ fn weight_commands(routes: &v1::Routes) -> Option<(String, bool)> {
     Some((commands.join(";"), routes.instances.iter().any(|one| one.weight < ReadWeights::FULL)))
 }
 
-/// Sends these commands to HAProxy. It answers only what went wrong, a line for each.
+/// Sends `commands` to HAProxy's stats socket and returns the response, which has one line for each
+/// failed command.
 async fn send_commands(socket: &Path, commands: &str) -> Result<String, String> {
     let at = |error: std::io::Error| format!("{}: {error}", socket.display());
     let exchange = async {

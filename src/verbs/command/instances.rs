@@ -1,6 +1,7 @@
-//! `regent instances ...`: adds, removes and replaces instances of a declared service.
+//! `regent instances`: adds, removes and replaces instances of a service.
 //!
-//! Each verb reads the declaration, changes it, and writes it back only if nobody else has changed it.
+//! A subcommand that edits the service's declaration writes it back only if its revision is
+//! unchanged, so that concurrent edits are not lost.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::json;
 
-/// A change of the sync set takes milliseconds, unless no other standby can take the place.
+/// Maximum wait for a standby to leave the set of synchronous standbys. This takes milliseconds
+/// unless no other standby can replace it.
 const SYNC_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -102,7 +104,7 @@ pub struct AddInstanceArgs {
     pub priority: u32,
 }
 
-/// Runs one of them.
+/// Runs a subcommand of `regent instances`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Add(args) => add(context, args).await,
@@ -174,7 +176,8 @@ async fn remove(context: &CommandContext, service: &str, instance: &str) -> CliR
     if !is_counted(&done) {
         return done;
     }
-    // The leader keeps each standby that streams in the sync set, unless the declaration forbids that.
+    // The Raft leader keeps every streaming standby in the set of synchronous standbys, unless
+    // `never_sync` is set for it.
     let mut settings = before.settings.clone();
     settings.instances.entry(name.clone()).or_default().never_sync = true;
     apply_at_revision(&cluster, &what, &before.spec, Some(&settings), before.revision, false)
@@ -205,7 +208,8 @@ async fn remove(context: &CommandContext, service: &str, instance: &str) -> CliR
     done.map_err(|error| if is_in_sync_set(&error) { error.hint(hint) } else { error })
 }
 
-/// Whether a removal was refused because a commit may wait for the instance.
+/// Returns true if a removal was rejected because commits may still wait for the instance as a
+/// synchronous standby.
 fn is_in_sync_set(error: &CliError) -> bool {
     let by = error.reason.as_ref().and_then(|why| why.field("by"));
     matches!(by, Some(Value::Reason(by)) if by.code() == reason!(in_uncovered_set).code())
@@ -222,7 +226,8 @@ async fn replace(
     let at = instance_index(&fetch_declaration(&cluster, service).await?.spec, instance)?;
     let what = format!("replace the host of {instance}");
     if let Some(address) = address.clone() {
-        // Approvers may guard the address, and a refusal must not come after the replacement.
+        // Check the address change with a dry run first. It may require approval, and must not be
+        // rejected after the host has been replaced.
         let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
         update_declaration(&cluster, service, &what, change, true).await?;
     }
@@ -245,7 +250,7 @@ async fn replace(
     Ok(())
 }
 
-/// A declaration, and the revision of its last change.
+/// A service declaration as stored by the coordinators, with the revision of its last change.
 struct StoredDeclaration {
     spec: ServiceSpec,
     settings: ServiceSettings,
@@ -270,7 +275,7 @@ async fn fetch_declaration(cluster: &ClusterClient, service: &str) -> CliResult<
     })
 }
 
-/// Applies the present declaration with a change.
+/// Reads the current declaration, edits it with `change`, and writes it back.
 async fn update_declaration(
     cluster: &ClusterClient,
     service: &str,
@@ -283,7 +288,8 @@ async fn update_declaration(
     apply_at_revision(cluster, what, &spec, None, revision, dry_run).await
 }
 
-/// Applies a declaration if the stored one has this revision. Without `settings` the stored ones stay.
+/// Writes a declaration if the stored one is still at `revision`. If `settings` is `None`, the
+/// stored settings are kept.
 async fn apply_at_revision(
     cluster: &ClusterClient,
     what: &str,

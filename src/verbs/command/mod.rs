@@ -1,4 +1,4 @@
-//! The verbs, one file each.
+//! The CLI subcommands that send requests to the coordinators, one module for each.
 
 pub mod access;
 mod apply;

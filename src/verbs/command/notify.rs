@@ -1,4 +1,5 @@
-//! `regent notify`: tests of receivers, open alerts and backlogs (docs/notifications.md).
+//! `regent notify`: sends test alerts to the notification receivers, and shows open alerts and
+//! undelivered notifications. See docs/notifications.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::error::{CliError, CliResult};
 use crate::render::health;
 use crate::render::table::TextTable;
 
-/// A node sends two messages, and waits up to 15 s for each.
+/// Timeout for one coordinator's test, which sends two messages and waits up to 15 s for each.
 const TEST_TIMEOUT: Duration = Duration::from_secs(35);
 const ADD_RECEIVER_HINT: &str = "add [[notify.receivers]] to the configuration file of every coordinator, \
     and restart the coordinators one at a time";
@@ -32,7 +33,7 @@ pub enum Verb {
     Status,
 }
 
-/// Runs it.
+/// Runs a subcommand of `regent notify`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     match verb {
@@ -104,7 +105,7 @@ async fn test_from_coordinator(
         .problems)
 }
 
-/// The open alerts and the receivers.
+/// Fetches the open alerts and the delivery status of each notification receiver.
 pub async fn fetch_alerts(cluster: &ClusterClient) -> CliResult<v1::ListAlertsResponse> {
     cluster.call("list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {}).await
 }
@@ -115,7 +116,7 @@ async fn status(context: &CommandContext, cluster: &ClusterClient) -> CliResult 
     Ok(())
 }
 
-/// The same for programs.
+/// Converts the alerts and receivers to the JSON output format.
 pub fn as_json(found: &v1::ListAlertsResponse) -> serde_json::Value {
     let alerts = Vec::from_iter(found.alerts.iter().map(|it| {
         let v1::OpenAlert { id, kind, severity, opened_at_ms, title } = it;

@@ -1,5 +1,8 @@
-//! `regent pause` and `regent resume`. Both say what happens to the primary without its agent, because
-//! operators pause a service in order to stop its agents.
+//! `regent pause` and `regent resume`: turn automatic failover of a service off and on.
+//!
+//! Operators pause a service in order to stop its agents. Both commands therefore report on the
+//! primary's fencer, the watchdog process that normally kills PostgreSQL when the agent stops
+//! renewing its lease.
 
 use std::time::Duration;
 
@@ -17,10 +20,12 @@ use crate::context::CommandContext;
 use crate::error::CliResult;
 use crate::render::json;
 
-/// A fencer is disarmed after the next renewal, so a longer wait means trouble with the primary's agent.
+/// Maximum wait for the primary's fencer to drop its kill deadline. That happens after the next
+/// lease renewal, so a longer delay indicates a problem with the agent.
 const DISARM_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// An agent whose last report is older is not expected to hear of the pause.
+/// Maximum age of an agent's last report. Beyond it, the agent is not expected to receive the
+/// pause.
 const MAX_REPORT_AGE_MS: u64 = 3_000;
 
 /// Options of `pause` and `resume`.
@@ -34,13 +39,14 @@ pub struct Args {
     pub reason: String,
 }
 
-/// What is known about the fencer of a paused primary.
+/// How the primary's fencer (the watchdog that kills PostgreSQL on lease expiry) has reacted to a
+/// pause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PausedFencerState {
     /// No primary runs, so there is nothing to disarm.
     NoPrimary,
     Disarmed,
-    /// It keeps its deadline because of this policy key.
+    /// The fencer keeps its kill deadline despite the pause, because of the policy setting `key`.
     KeepsDeadline {
         key: &'static str,
         is_degraded: bool,
@@ -48,9 +54,9 @@ enum PausedFencerState {
     /// The agent has not confirmed the pause yet.
     Pending,
     AgentSilent,
-    /// The agent or the leader is of a release that does not report the fencer's state.
+    /// The agent or the Raft leader runs a release that does not report the fencer's state.
     OlderRelease(ReplicationMode),
-    /// The coordinators could not be asked, for this reason.
+    /// The query to the coordinators failed. Contains the error message.
     Unknown(String),
 }
 
@@ -60,7 +66,8 @@ impl PausedFencerState {
             return Self::NoPrimary;
         };
         let Some(seen) = primary_report(answer) else { return Self::AgentSilent };
-        // A report from before this pause could be about an earlier one.
+        // The last renewal must mention this pause, because an older report could refer to an
+        // earlier pause.
         let last = last_renewal(answer);
         let is_recorded =
             role.paused.as_ref().zip(last).is_some_and(|(it, last)| last.pause >= it.since);
@@ -81,7 +88,7 @@ impl PausedFencerState {
         }
     }
 
-    /// `None` means that this is not known.
+    /// Returns whether the fencer has dropped its kill deadline, or `None` if that is unknown.
     fn is_disarmed(&self) -> Option<bool> {
         match self {
             Self::Disarmed => Some(true),
@@ -136,13 +143,14 @@ fn primary_agent_status(answer: &v1::ExplainResponse) -> Option<&v1::Fact> {
     answer.instances.iter().find(|it| it.instance == *primary)?.fact.as_ref()
 }
 
-/// The recent report of the primary's agent.
+/// Returns the latest report of the primary's agent, or `None` if the agent is disconnected or the
+/// report is stale.
 fn primary_report(answer: &v1::ExplainResponse) -> Option<&v1::Observation> {
     let fact = primary_agent_status(answer)?;
     fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= MAX_REPORT_AGE_MS)
 }
 
-/// The last committed renewal of the present primary.
+/// Returns the report sent with the current primary's last committed lease renewal.
 fn last_renewal(answer: &v1::ExplainResponse) -> Option<&v1::HolderReport> {
     let epoch = &answer.role.as_ref()?.epoch;
     answer.said.as_ref().filter(|said| said.epoch == *epoch)?.report.as_ref()
@@ -153,7 +161,8 @@ async fn explain(cluster: &ClusterClient, service: &str) -> CliResult<v1::Explai
     cluster.call("read the state of the primary", method::EXPLAIN, &request).await
 }
 
-/// Waits until the primary's fencer has obeyed the pause, or will not. Returns the primary too.
+/// Polls until the primary's fencer has reacted to the pause, or the wait times out. Returns the
+/// fencer's state and the primary's name.
 async fn await_fencer(
     cluster: &ClusterClient,
     service: &str,
@@ -174,7 +183,8 @@ async fn await_fencer(
     }
 }
 
-/// Runs `pause`. The pause is in force whatever the fencer does, so its state never fails the command.
+/// Runs `regent pause`. The pause takes effect whatever the fencer does, so the fencer's state can
+/// cause a warning but never an error.
 pub async fn pause(context: &CommandContext, Args { service, reason }: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let request =
@@ -200,7 +210,7 @@ pub async fn pause(context: &CommandContext, Args { service, reason }: Args) -> 
     Ok(())
 }
 
-/// Runs `resume`.
+/// Runs `regent resume`.
 pub async fn resume(context: &CommandContext, Args { service, reason }: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let request =
@@ -214,13 +224,14 @@ pub async fn resume(context: &CommandContext, Args { service, reason }: Args) ->
     Ok(())
 }
 
-/// Warns if the primary outlives its lease, in a pause or a grace period, and Regent cannot reach its agent.
+/// Warns if the primary's agent is unreachable while a pause or a shutdown grace period lets the
+/// primary keep running after its lease expires.
 pub(super) async fn warn_if_unstoppable(
     context: &CommandContext,
     cluster: &ClusterClient,
     service: &str,
 ) {
-    /// A failover must not wait for a warning.
+    /// Timeout for the check. It is short so that a warning does not delay a failover.
     const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
     if let Ok(Ok(answer)) = tokio::time::timeout(CHECK_TIMEOUT, explain(cluster, service)).await {
         unstoppable_warning(&answer).inspect(|warning| context.out.note(warning));

@@ -1,7 +1,8 @@
-//! `regent pki ...`: a small certificate authority in a directory, for clusters without another
-//! one.
+//! `regent pki`: a small certificate authority (CA) kept in a directory, for clusters that have no
+//! other CA.
 //!
-//! Only `rotate check` needs a cluster. The authority's key stays where it was made; nodes get certificates.
+//! Only `rotate check_bundle_rollout` requires a running cluster. The CA's private key never leaves
+//! the directory; processes receive only their own certificates and keys, and the CA bundle.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -120,7 +121,7 @@ fn parse_role(text: &str) -> Result<AccessRole, String> {
     text.parse().map_err(|error: regent_core::authz::UnknownRole| error.to_string())
 }
 
-/// Runs one of them.
+/// Runs a subcommand of `regent pki`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Init { dir, days, force } => {
@@ -188,7 +189,8 @@ async fn check_bundle_rollout(context: &CommandContext, dir: &Path) -> CliResult
     }
 }
 
-/// The authority's host may have no way to the nodes, so this never refuses a step.
+/// Warns if some processes have not loaded the CA bundle of the previous rotation step. It never
+/// blocks the step, because the CA's host may be unable to reach the coordinators.
 async fn warn_of_missed_step(context: &CommandContext, dir: &Path) {
     let note = match BundleRollout::fetch(context, &dir.join(BUNDLE_FILE))
         .await
@@ -243,7 +245,7 @@ fn print_issued(context: &CommandContext, made: &pki::IssuedCertificate) {
     );
 }
 
-/// What one certificate says.
+/// The fields of an X.509 certificate that `regent pki show` prints.
 struct CertificateSummary {
     uris: Vec<String>,
     subject: String,

@@ -1,4 +1,5 @@
-//! `regent slo`: the targets of tiers, and how each service has met them.
+//! `regent slo`: sets the recovery and availability targets of service tiers, and reports how well
+//! each service has met them.
 
 use regent_core::state::recovery::FULL_AVAILABILITY_PPM;
 use regent_rpc::method;
@@ -58,7 +59,7 @@ fn ppm_to_percent(ppm: u32) -> f64 {
     f64::from(ppm) / f64::from(FULL_AVAILABILITY_PPM / 100)
 }
 
-/// Runs a verb of `slo`.
+/// Runs a subcommand of `regent slo`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = connect_for_drills(context, "recovery").await?;
     match verb {
@@ -82,7 +83,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     }
 }
 
-/// The outages of one service, or of all, in the last `days`.
+/// Fetches the outage reports for the last `days` days. An empty `service` selects all services.
 pub async fn fetch(
     cluster: &ClusterClient,
     service: &str,
@@ -188,7 +189,7 @@ pub fn as_json(it: &v1::Recovery) -> Value {
     })
 }
 
-/// The part of the outages in which an approval request waited.
+/// Returns the total time, in milliseconds, that the service's outages spent waiting for approval.
 fn approval_wait_ms(of: &v1::Recovery) -> u64 {
     of.outages.iter().map(|it| it.approval_ms).sum()
 }
@@ -249,7 +250,8 @@ fn outages_table(of: &v1::Recovery) -> TextTable {
         table.row([
             text::timestamp_to_second(it.time.unwrap_or_default().from_ms),
             it.cause.clone(),
-            // A leader that was elected during the outage has not seen it begin.
+            // A Raft leader that was elected during the outage did not see it begin, so the
+            // detection time is unknown.
             if it.detect_ms == 0 { "unknown".to_owned() } else { format_rounded(it.detect_ms) },
             format_rounded(outage_duration_ms(it)),
             format_duration(Some(it.approval_ms).filter(|ms| *ms > 0)),

@@ -1,4 +1,5 @@
-//! `regent switchover` and `regent failover`, which change the primary.
+//! `regent switchover` and `regent failover`: change the primary of a service on an operator's
+//! request.
 
 use regent_core::state::version::PLACEMENT_LEVEL;
 use regent_rpc::method;
@@ -17,7 +18,7 @@ use crate::instant;
 use crate::level::require_level;
 use crate::render::json;
 
-/// The reason of a dry run that names none.
+/// Placeholder reason for a dry run without `--reason`.
 const DRY_RUN_REASON: &str = "a dry run";
 
 /// Options of `switchover`.
@@ -108,7 +109,8 @@ pub struct FailoverArgs {
     follow: WaitOptions,
 }
 
-/// An older node would overlook the region, and choose an instance anywhere.
+/// Fails if a target region is given but the cluster's feature level is too low for it. An older
+/// coordinator would ignore the region and promote an instance anywhere.
 async fn require_region_support(cluster: &ClusterClient, region: &str) -> CliResult {
     if region.is_empty() {
         return Ok(());
@@ -116,7 +118,7 @@ async fn require_region_support(cluster: &ClusterClient, region: &str) -> CliRes
     require_level(cluster, "--to-region", PLACEMENT_LEVEL).await
 }
 
-/// Runs `switchover`.
+/// Runs `regent switchover`.
 pub async fn switchover(context: &CommandContext, args: SwitchoverArgs) -> CliResult {
     if let Some(at) = &args.at {
         context.out.note(UNLOGGED_TABLES_NOTE);
@@ -167,7 +169,7 @@ pub async fn switchover(context: &CommandContext, args: SwitchoverArgs) -> CliRe
     Ok(())
 }
 
-/// Runs `failover`.
+/// Runs `regent failover`.
 pub async fn failover(context: &CommandContext, args: FailoverArgs) -> CliResult {
     if !args.yes && !args.follow.dry_run {
         context.out.note(UNLOGGED_TABLES_NOTE);
@@ -223,8 +225,9 @@ fn print_started(
     );
 }
 
-/// The roles of all services, or of one, for verbs whose own answer is another: `None` when they
-/// cannot be had (an older node, a certificate without the right), which must not spoil that answer.
+/// Fetches the role state of one service, or of all if `service` is empty. Returns `None` on any
+/// error, such as an older coordinator or a missing permission, so that commands that show roles
+/// only as extra detail still succeed.
 pub async fn try_fetch_roles(
     cluster: &ClusterClient,
     service: &str,

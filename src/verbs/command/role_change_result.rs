@@ -1,4 +1,5 @@
-//! `--dry-run` and `--wait` of `switchover` and `failover`. Their exit code says whether the goal is reached.
+//! Implements `--dry-run` and `--wait` for `regent switchover` and `regent failover`. With either
+//! flag, the exit code tells whether the primary changes as requested.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ pub struct WaitOptions {
     pub within: Duration,
 }
 
-/// Shows the forecast of a role change.
+/// Prints the predicted result of a switchover or failover, and fails if that is not the requested
+/// result.
 pub async fn preview(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -46,7 +48,8 @@ pub async fn preview(
         cluster.call("preview the change of primary", method::PREVIEW_ROLE_CHANGE, &request);
     let v1::PreviewRoleChangeResponse { forecast, missed, .. } = answer.await?;
     let forecast = forecast.unwrap_or_default();
-    // A request that the log refuses has no plan, and stops no writes.
+    // A request that the state machine would reject has no plan and interrupts no writes, so no
+    // forecast is printed as text.
     if context.out.is_json() || forecast.plan.len() > 1 || missed.is_empty() {
         context.out.print(
             || json!({ "dry_run": true, "missed": missed, "forecast": simulate::as_json(&forecast) }),
@@ -61,7 +64,9 @@ pub async fn preview(
         .because(missed))
 }
 
-/// Why an operation will not reach its goal. A node of an earlier release names no miss.
+/// Returns why the operation did not produce the requested primary, or `None` if nothing has gone
+/// wrong so far. Older coordinators leave `missed` empty, so the reason is then derived from the
+/// other fields.
 fn failure_reason(row: &v1::Operation) -> Option<String> {
     let is_other = row.to == row.from || !row.wanted.is_empty() && row.to != row.wanted;
     if !row.missed.is_empty() {
@@ -74,17 +79,19 @@ fn failure_reason(row: &v1::Operation) -> Option<String> {
     }
 }
 
-/// The state of the primary that an operation has chosen.
+/// Readiness of the instance that a switchover or failover has chosen as primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum NewPrimaryState {
-    /// It has no role yet, or has lost it again.
+    /// The instance is not serving as primary yet, or has lost that role again.
     Closed,
-    /// Its routes are open, and no test commit has succeeded since, for this reason.
+    /// Clients are routed to the instance, but no test commit has succeeded since then. Contains
+    /// the reason.
     Untested(String),
     Commits,
 }
 
-/// The operation and its primary. `opened` is set when the routes are first seen open.
+/// Fetches the operation and the readiness of its new primary. Sets `opened` when clients are first
+/// seen to be routed to that primary.
 async fn poll_operation(
     cluster: &ClusterClient,
     (service, operation): (&str, u64),
@@ -107,7 +114,8 @@ async fn poll_operation(
     })
 }
 
-/// Follows an operation until the service takes writes again, or the operation is over.
+/// Polls an operation until the new primary commits a test write, the operation fails, or `within`
+/// elapses.
 pub async fn wait(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -142,7 +150,7 @@ pub async fn wait(
                         .map(|why| ("did not have the requested result", why));
                 }
             }
-            // The nodes may elect a leader meanwhile.
+            // The coordinators may be electing a leader, so keep polling.
             Err(error) if error.kind == CliErrorKind::Unreachable => {}
             Err(error) => return Err(error),
         }

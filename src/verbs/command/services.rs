@@ -1,4 +1,5 @@
-//! `regent services ...`: declare, show, watch and delete services.
+//! `regent services`: declares, lists, shows, watches and deletes services, and lifts their
+//! quarantine.
 
 use std::ops::ControlFlow;
 
@@ -86,7 +87,7 @@ the line, the key and how to fix it.
     Template,
 }
 
-/// Runs one of them.
+/// Runs a subcommand of `regent services`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Apply(args) => apply(context, args).await,
@@ -110,10 +111,10 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     }
 }
 
-/// All services.
+/// Fetches all services.
 ///
 /// # Errors
-/// No node answered.
+/// Fails if no coordinator responds.
 pub async fn fetch_all(
     cluster: &ClusterClient,
     read: &ReadOptions,
@@ -193,7 +194,8 @@ async fn show(context: &CommandContext, name: String, read: ReadOptions) -> CliR
         context.out.print_verbatim(Value::default, || {
             declare::writer::service(&Declaration { spec, settings })
         });
-        // A terminal, as that of `kubectl exec -t`, mixes this into the file.
+        // The note is a TOML comment, because a terminal such as that of `kubectl exec -t` mixes
+        // stderr into the redirected file.
         context.out.note(&format!("# {name} is at revision {}", row.changed));
         return Ok(());
     }
@@ -271,7 +273,7 @@ fn as_text(row: &v1::Service) -> String {
     format!("{head}\n{instances}\n{partitions}")
 }
 
-/// The settings, a line each.
+/// Flattens the PostgreSQL settings into pairs of key path and value, one for each output line.
 fn settings_lines(settings: &Value) -> Vec<(String, String)> {
     let nothing = json!({});
     let all = diff::compare_services(&nothing, &json!({ "postgresql": settings }));
@@ -308,8 +310,9 @@ async fn delete(context: &CommandContext, name: String, expect_revision: Option<
     Ok(())
 }
 
-/// The primary of a service that is about to be deleted. An expired lease does not prove that it has stopped,
-/// because it may be holding (protocol.md K), so this fails while a standby still streams from it.
+/// Returns the primary of a service that is about to be deleted, if it has one. Fails while a
+/// standby still streams from that primary: even with an expired lease, it may still accept writes
+/// in failsafe mode.
 async fn check_primary_before_delete(
     cluster: &ClusterClient,
     service: &str,
@@ -318,7 +321,8 @@ async fn check_primary_before_delete(
     let request = v1::ExplainRequest { service: service.to_owned() };
     let seen = match cluster.call(what, method::EXPLAIN, &request).await {
         Ok(seen) => seen,
-        // The deletion gives its own reason for an unknown service, an invalid name or a missing right.
+        // The delete request reports its own error for an unknown service, an invalid name or a
+        // missing permission.
         Err(error) if matches!(error.kind, CliErrorKind::Refused | CliErrorKind::Usage) => {
             return Ok(None);
         }
@@ -333,7 +337,8 @@ async fn check_primary_before_delete(
     };
     let Some(standby) = seen.instances.iter().find(streams) else { return Ok(Some(role.holder)) };
     if role.lapsed.is_empty() {
-        // The coordinators would give the same answer, unless the lease expired before they were asked.
+        // Report the rejection that the coordinators would return. Sending the request instead is
+        // unsafe, because the lease could expire before it arrives.
         let by = reason!(lease_held, holder = role.holder);
         let in_use = Rejection::InUse { what: "service".to_owned(), name: service.to_owned(), by };
         return Err(error_from_status(what, "the coordinators", &rejected(&in_use)));
@@ -400,7 +405,7 @@ async fn watch(context: &CommandContext, name: String) -> CliResult {
 }
 
 fn print_change(context: &CommandContext, change: &v1::ServiceChange, snapshot: bool) {
-    // A row of the snapshot is no change: what counts is when it last was one.
+    // A snapshot row has no revision of its own, so show the revision of the service's last change.
     let changed = change.service.as_ref().map_or(0, |row| row.changed);
     let revision = if change.revision == 0 { changed } else { change.revision };
     context.out.print(

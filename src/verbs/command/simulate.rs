@@ -1,4 +1,5 @@
-//! `regent simulate`: what the leader would do after a failure, on the live state. It changes nothing.
+//! `regent simulate`: predicts, from the live cluster state, what the Raft leader would do after
+//! the given failures. It changes nothing.
 
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -53,7 +54,7 @@ fn parse_lag(text: &str) -> Result<(String, u64), String> {
     Ok((name.to_owned(), duration::parse_ms(time)?))
 }
 
-/// Runs `simulate`.
+/// Runs `regent simulate`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = connect_for_drills(context, "simulate").await?;
     let zones = args.zone_down.iter().map(|it| it.split_once('/').unwrap_or(("", it)));

@@ -1,4 +1,5 @@
-//! Tells why a command that follows an operation has nothing new to say.
+//! Prints a service's health problems while a command waits for an operation that makes no
+//! progress, because they may explain the delay.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,10 +10,11 @@ use regent_rpc::pb::v1::ListHealthRequest;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 
-/// A stage that takes longer gets the service's problems as its possible causes.
+/// Time without progress after which the service's problems are printed.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// The problems that a command has told, and when it had news last.
+/// Tracks when an operation last made progress, and which health problems the waiting command has
+/// already printed.
 pub(super) struct StallReporter {
     printed: BTreeSet<String>,
     last_progress: Instant,
@@ -23,12 +25,13 @@ impl StallReporter {
         Self { printed: BTreeSet::new(), last_progress: Instant::now() }
     }
 
-    /// The operation has gone on.
+    /// Restarts the stall timer because the operation has advanced.
     pub fn record_progress(&mut self) {
         self.last_progress = Instant::now();
     }
 
-    /// After a quiet time, prints each problem of `status` that this command has not printed yet.
+    /// If the operation has stalled, prints each health problem of the service that has not been
+    /// printed yet.
     pub async fn report_if_stalled(
         &mut self,
         context: &CommandContext,
@@ -39,12 +42,13 @@ impl StallReporter {
             return;
         }
         let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
-        // This is only for people who watch, so a failed call is no error.
+        // This output is only informational, so a failed call is ignored.
         let answer =
             cluster.call("list the problems of the service", method::LIST_HEALTH, &request).await;
         let own = answer.into_iter().flat_map(|it| it.services).filter(|it| it.service == service);
         for what in own.flat_map(|it| it.problems).filter_map(|problem| problem.what) {
-            // A text may have a figure that changes with each look.
+            // Digits are ignored, because a message may contain a number that changes with every
+            // poll.
             if self.printed.insert(what.text.replace(|c: char| c.is_ascii_digit(), "")) {
                 context.out.note(&format!("meanwhile in {service}: {}", what.text));
             }

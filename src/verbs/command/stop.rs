@@ -1,4 +1,5 @@
-//! The leader's stop check, for `regent wait --can-stop` and `--can-reboot`, and before a restart or a
+//! Queries the Raft leader about whether an instance or a host can be stopped safely. This
+//! implements `regent wait --can-stop` and `--can-reboot`, and the warnings before a restart or
 //! reinit.
 
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::error::{CliError, CliErrorKind, CliResult};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A standby on a slow link looks current for a moment after a burst of writes, so one good answer is not
-/// enough.
+/// How long the check must keep passing before the stop is reported as safe. One result is not
+/// enough, because a standby on a slow link can briefly appear caught up after a burst of writes.
 const CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
 
 /// The costs of a stop, the lesser one first.
@@ -31,7 +32,7 @@ pub enum StopImpact {
     Pause,
 }
 
-/// What is to stop.
+/// The instance or host that the operator intends to stop.
 #[derive(Clone, Copy, Debug)]
 pub enum StopTarget<'t> {
     /// One instance, together with a coordinator on its host.
@@ -40,7 +41,8 @@ pub enum StopTarget<'t> {
     Host(&'t str),
 }
 
-/// The instances of a service with their answers, and the name of the primary.
+/// Fetches the instances of a service, each with its verdict on whether it can be stopped, and the
+/// name of the primary.
 pub async fn fetch_stop_verdicts(
     cluster: &ClusterClient,
     service: &str,
@@ -53,12 +55,14 @@ pub async fn fetch_stop_verdicts(
     found.map(|it| (it.instances, it.primary)).ok_or_else(unknown)
 }
 
-/// The cost or the obstacle of a stop, as a sentence.
+/// Returns a sentence that describes the impact of stopping the instance, or what prevents the
+/// stop.
 pub fn verdict_reason(instance: &Instance) -> &str {
     instance.stop_why.as_ref().map_or("", |why| &why.text)
 }
 
-/// Succeeds as soon as the target can stop at no more than the allowed cost.
+/// Waits until `target` can be stopped with at most the `allowed` impact. Fails if waiting cannot
+/// help or `within` elapses.
 pub async fn wait(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -80,7 +84,7 @@ pub async fn wait(
                 return target.report_result(context, &answer, allowed);
             }
             Ok(answer) => target.verdict_lines(&answer, |stop| stop == Stop::Waits),
-            // The reboot of the previous host may have caused an election.
+            // The reboot of the previous host may have caused a Raft election, so keep polling.
             Err(error) if error.kind == CliErrorKind::Unreachable && began.elapsed() < within => {
                 vec![error.what]
             }
@@ -94,7 +98,8 @@ pub async fn wait(
     }
 }
 
-/// The strictest verdict. A word of a later release is the strictest of all.
+/// Returns the most restrictive verdict in the response. An unknown verdict from a newer release
+/// ranks highest.
 fn strictest_verdict(answer: &CheckShutdownResponse) -> Stop {
     let order = [Stop::Other, Stop::Waits, Stop::Pauses, Stop::Unprotected];
     let found = order.into_iter().find(|stop| answer.verdicts.iter().any(|it| it.stop() == *stop));
@@ -134,7 +139,8 @@ impl StopTarget<'_> {
             .await;
         let code = answer.as_ref().err().and_then(|error| error.code);
         match (self, code) {
-            // An older leader checks the instance alone. The older call also words an unknown name.
+            // An older leader can only check the instance without its host. The older RPC also
+            // gives a better error for an unknown name.
             (
                 Self::Instance { service, name },
                 Some(tonic::Code::Unimplemented | tonic::Code::NotFound),
@@ -153,7 +159,7 @@ impl StopTarget<'_> {
         }
     }
 
-    /// One line for each verdict with a wanted answer.
+    /// Formats one line for each verdict that passes the filter.
     fn verdict_lines(
         self,
         answer: &CheckShutdownResponse,
@@ -263,7 +269,9 @@ impl StopTarget<'_> {
     }
 }
 
-/// `--can-stop` does not know how the script stops a primary, so it never counts on a switchover.
+/// Adjusts the response for `--can-stop`, so that stopping a primary always counts as pausing
+/// writes. The command cannot know how the caller will stop the primary, so it does not rely on a
+/// switchover.
 fn assume_no_switchover(
     mut answer: CheckShutdownResponse,
     service: &str,

@@ -1,4 +1,5 @@
-//! `regent takeover`: a service that follows an outside primary gets a primary of its own.
+//! `regent takeover`: promotes a standby of a service that so far replicates from an external
+//! primary (one that Regent does not manage).
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::level::require_level;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A takeover that takes longer says what it waits for.
+/// Time after which the command starts to print what the takeover is waiting for.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Options of `takeover`.
@@ -45,7 +46,7 @@ pub struct Args {
     within: Duration,
 }
 
-/// Runs it.
+/// Runs `regent takeover`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let Args { service, reason, prepare, within } = args;
     let cluster = ClusterClient::open(&context.globals)?;

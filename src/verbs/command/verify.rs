@@ -1,4 +1,5 @@
-//! `regent verify`: compares the copies of a service or a pair, and prints the report.
+//! `regent verify`: starts a comparison of the data on all instances of a service, or on both sites
+//! of an active-active pair, and prints the report.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +16,10 @@ use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::level::require_level;
 use crate::render::text;
 
-/// Between two looks: at first, and at most.
+/// Minimum and maximum poll interval. The interval grows with the time already waited.
 const POLL_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
-/// The command ends when no node has answered for this long. The verification goes on without it.
+/// The command gives up when no coordinator has responded for this long. The verification itself
+/// continues.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 const NEW_BACKUP_HINT: &str = "the earlier differences are repaired, but existing backups may still contain \
     them: take a new backup, with `regent agent backup` on the primary's host";
@@ -54,7 +56,7 @@ pub struct Args {
     no_wait: bool,
 }
 
-/// Runs it.
+/// Runs `regent verify`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let (cluster, service) = (ClusterClient::open(&context.globals)?, &args.service);
     require_level(&cluster, "a verification", VERIFY_LEVEL).await?;
@@ -65,7 +67,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if !args.no_wait {
         now = wait_for_result(context, &cluster, service, now).await?;
     }
-    // Nodes and agents of 0.2.0 call a report with busy rows equal.
+    // Release 0.2.0 reports the data as equal even if some rows changed too often to be compared.
     if now.state() == VerificationState::Equal
         && now.findings.as_ref().is_some_and(|it| it.busy_row_count > 0)
     {
@@ -185,7 +187,8 @@ fn as_json(service: &str, it: &v1::Verification) -> Value {
     })
 }
 
-/// `no_keys` says why the keys could not be asked for.
+/// Formats the verification report. `no_keys` is the reason, if any, why the keys of differing rows
+/// could not be fetched.
 fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> String {
     let took = it.ended_ms.checked_sub(it.began_ms).map(|ms| ms as f64 / 1e3);
     let took = took.map(|seconds| format!(" after {seconds:.1} s")).unwrap_or_default();

@@ -1,7 +1,9 @@
-//! `regent wait`: ends when all nodes, and all instances of the named services, do their part.
+//! `regent wait`: blocks until all coordinators, and all instances of the listed services, are
+//! ready.
 //!
-//! It is the step between two hosts of an installation or an upgrade. So it never counts a report that is
-//! older than its own start: that could be the last one of the agent that was just stopped.
+//! Scripts run it before moving to the next host of an installation or a rolling upgrade. It
+//! therefore ignores agent reports from before the command started, which could come from an agent
+//! that has just been stopped.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use crate::duration;
 use crate::error::{CliError, CliErrorKind, CliResult};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// What is missing is printed at most this often.
+/// Minimum interval between two messages about what is not ready yet.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Options of `wait`.
@@ -64,7 +66,7 @@ pub struct Args {
     allow: Option<stop::StopImpact>,
 }
 
-/// Runs it.
+/// Runs `regent wait`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let target = match (&args.can_stop, &args.services[..]) {
@@ -104,7 +106,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     }
 }
 
-/// Waits until the service has a primary that takes writes.
+/// Waits until a test commit succeeds on the service's primary, and fails after `within`.
 pub(super) async fn for_primary(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -137,7 +139,8 @@ async fn fetch_coordinator_status(
     }
 }
 
-/// What the nodes lack. `goal` becomes the most that a member has applied at the first look.
+/// Returns the reasons why the coordinators are not ready. The first poll that finds a leader sets
+/// `goal` to the highest applied log index, which every member must then reach.
 async fn cluster_blockers(cluster: &ClusterClient, goal: &mut Option<u64>) -> Vec<String> {
     let given =
         cluster.nodes().iter().map(|(address, _)| fetch_coordinator_status(cluster, address));
@@ -170,7 +173,8 @@ fn coordinator_blocker(answer: &v1::StatusResponse, leader: u64, goal: u64) -> O
     }
 }
 
-/// What a service lacks, by reports that are no older than `waited`.
+/// Returns the reasons why a service is not ready, using only agent reports that are younger than
+/// `waited`.
 fn service_blockers(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> Vec<String> {
     let role = answer.role.clone().unwrap_or_default();
     let instances = answer.instances.iter();

@@ -1,4 +1,5 @@
-//! `regent freeze` and `regent maintenance`. Scheduled switchovers are listed with the times of maintenance.
+//! `regent freeze` and `regent maintenance`: add, list and remove time windows for change freezes
+//! and planned maintenance. Scheduled switchovers are listed with the maintenance windows.
 
 use regent_rpc::convert::string_enums::WindowKind;
 use regent_rpc::method;
@@ -13,7 +14,8 @@ use crate::level::connect_for_drills;
 use crate::render::table::TextTable;
 use crate::render::text;
 
-/// Ends the help of `pause`, `freeze` and `maintenance`, which are easy to confuse.
+/// Text appended to the help of `pause`, `freeze` and `maintenance`, because these commands are
+/// easy to confuse.
 pub(super) const COMPARISON_HELP: &str = "\
 How pause, freeze and maintenance differ:
   pause        Turns off automatic failover for one service until `regent resume`. Use it before you
@@ -136,7 +138,7 @@ impl AddWindowArgs {
     }
 }
 
-/// The verb that lists and removes this window.
+/// Returns the name of the `regent` command that lists and removes windows of this kind.
 pub fn managing_command(window: &v1::Window) -> &'static str {
     match window.spec.as_ref().map(v1::WindowSpec::kind) {
         Some(WindowKind::Freeze) => "freeze",
@@ -145,7 +147,7 @@ pub fn managing_command(window: &v1::Window) -> &'static str {
     }
 }
 
-/// Runs a verb of `kind`, which is `freeze` or `maintenance`.
+/// Runs a subcommand of `regent freeze` or `regent maintenance`, as selected by `kind`.
 pub async fn run(context: &CommandContext, kind: &str, verb: Verb) -> CliResult {
     let windows = match verb {
         Verb::Add(args) => {
@@ -178,7 +180,7 @@ pub async fn run(context: &CommandContext, kind: &str, verb: Verb) -> CliResult 
     Ok(())
 }
 
-/// Adds a window, and shows it.
+/// Creates a time window and prints it.
 pub async fn add(context: &CommandContext, spec: v1::WindowSpec) -> CliResult {
     let (cluster, what) =
         (connect_for_drills(context, "a window").await?, format!("add the {}", spec.kind));
@@ -195,14 +197,14 @@ pub async fn add(context: &CommandContext, spec: v1::WindowSpec) -> CliResult {
     Ok(())
 }
 
-/// All windows that are kept.
+/// Fetches all stored windows, including those that have ended.
 pub async fn list(cluster: &ClusterClient, read: Option<v1::Read>) -> CliResult<Vec<v1::Window>> {
     let answer =
         cluster.call("list the windows", method::LIST_WINDOWS, &v1::ListWindowsRequest { read });
     Ok(answer.await?.windows)
 }
 
-/// For programs.
+/// Converts the windows to the JSON output format.
 pub fn as_json(windows: &[v1::Window]) -> Value {
     let span = |it: v1::TimeSpan| json!({ "from_ms": it.from_ms, "until_ms": it.until_ms });
     let one = |window: &v1::Window| {
@@ -236,7 +238,7 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
     windows.iter().map(one).collect()
 }
 
-/// For people.
+/// Formats the windows as a table, one row each.
 pub fn table(windows: &[v1::Window]) -> TextTable {
     let mut table =
         TextTable::new(["window", "kind", "covers", "state", "each week", "by", "reason"])

@@ -1,4 +1,5 @@
-//! `regent restart`, `reload` and `reinit`: work on the instances of a service.
+//! `regent restart`, `regent reload` and `regent reinit`: start a maintenance operation on the
+//! instances of a service, and show its progress. The API calls such an operation `Work`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,12 +20,11 @@ use crate::error::{CliError, CliResult};
 use crate::level::require_level;
 use crate::render::json;
 
-/// How often the work is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Conditions that say how far work is, or why it does not get on.
+/// Kinds of instance condition that show an operation's progress or explain why it is stuck.
 const PROGRESS_CONDITIONS: [&str; 3] = ["copying", "copy_failed", "starts_fail"];
 const RESTART_PENDING_CONDITION: &str = "restart_pending";
-/// Conditions under which an instance goes on with its former settings.
+/// Kinds of instance condition that mean that the instance still runs with its previous settings.
 const STALE_SETTINGS_CONDITIONS: [&str; 2] = ["config_invalid", "settings_differ"];
 
 /// Options of `restart`.
@@ -112,7 +112,7 @@ pub struct MaintenanceOptions {
     pub no_wait: bool,
 }
 
-/// Runs `restart`.
+/// Runs `regent restart`.
 pub async fn restart(context: &CommandContext, args: RestartArgs) -> CliResult {
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Restart.into(),
@@ -125,7 +125,7 @@ pub async fn restart(context: &CommandContext, args: RestartArgs) -> CliResult {
     begin(context, request, args.common).await
 }
 
-/// Runs `reload`.
+/// Runs `regent reload`.
 pub async fn reload(context: &CommandContext, args: ReloadArgs) -> CliResult {
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Reload.into(),
@@ -136,7 +136,7 @@ pub async fn reload(context: &CommandContext, args: ReloadArgs) -> CliResult {
     begin(context, request, args.common).await
 }
 
-/// Runs `reinit`.
+/// Runs `regent reinit`.
 pub async fn reinit(context: &CommandContext, args: ReinitArgs) -> CliResult {
     if !args.yes {
         return Err(CliError::usage(format!("{} was not cloned again", args.instance))
@@ -217,8 +217,9 @@ async fn begin(
     Ok(())
 }
 
-/// Says beforehand what the work costs, or what it will wait for. The nodes decide again at each step, and
-/// refuse what is wrong with the request.
+/// Prints the expected impact of a restart or reinit, and what it will wait for. Without `--force`,
+/// it rejects a reinit that would block commits. The coordinators still validate the request and
+/// recheck each step.
 async fn announce_impact(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -266,7 +267,8 @@ async fn announce_impact(
     Ok(())
 }
 
-/// Gives up the work that is under way, if it has this number or none is named. Returns whether it did.
+/// Aborts the running restart, reload or reinit if its ID is `number`, or if `number` is 0. Returns
+/// true if an operation was aborted.
 pub async fn abort_running(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -293,7 +295,8 @@ pub async fn abort_running(
     Ok(true)
 }
 
-/// The engine that the agents run. Earlier releases let PostgreSQL run under `engine = "exec"`.
+/// Returns the database engine that the service actually runs. This can differ from the
+/// declaration, because earlier releases allowed PostgreSQL under `engine = "exec"`.
 pub async fn fetch_engine(cluster: &ClusterClient, service: &str) -> CliResult<Engine> {
     let (what, name) = ("read the service", service.to_owned());
     let request = v1::GetServiceRequest { name: name.clone(), read: None };
@@ -308,14 +311,15 @@ pub async fn fetch_engine(cluster: &ClusterClient, service: &str) -> CliResult<E
     Ok(if data.any(|it| it.system != 0) { Engine::Postgres } else { declared })
 }
 
-/// Whether [`UNLOGGED`] may apply. A slow node must not delay the command for a note.
+/// Returns true unless the service is known not to run PostgreSQL, and so has no unlogged tables.
+/// The lookup times out quickly, because it only decides whether a note is printed.
 pub(super) async fn may_have_unlogged(cluster: &ClusterClient, service: &str) -> bool {
     let engine =
         tokio::time::timeout(std::time::Duration::from_millis(300), fetch_engine(cluster, service));
     !matches!(engine.await, Ok(Ok(Engine::Driver | Engine::Exec)))
 }
 
-/// The newest work of a service.
+/// Fetches the service's most recent restart, reload or reinit, if there is one.
 async fn fetch_latest(cluster: &ClusterClient, service: &str) -> CliResult<Option<v1::Work>> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let row =
@@ -323,7 +327,8 @@ async fn fetch_latest(cluster: &ClusterClient, service: &str) -> CliResult<Optio
     Ok(row.service.and_then(|row| row.work))
 }
 
-/// Shows how the work gets on, until it ends. It goes on if this command ends first.
+/// Prints the progress of operation `id` until it ends, and returns its final state. The operation
+/// continues if this command exits first.
 async fn wait_for_result(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -346,7 +351,8 @@ async fn wait_for_result(
         if !work.end.is_empty() {
             return Ok(work);
         }
-        // Another node may lead a moment later: this is only for people who watch.
+        // Errors, such as during a leader change, are ignored because this output is only
+        // informational.
         if let Ok(lines) = fetch_progress_lines(cluster, service, &work).await {
             let is_blocked = !work.waits_for.is_empty();
             for line in progress.select(&lines, &work.instances, is_blocked, Instant::now()) {
@@ -357,7 +363,8 @@ async fn wait_for_result(
     }
 }
 
-/// What the leader and the instances say of the work.
+/// Fetches the progress messages of the Raft leader and of the instances that take part in the
+/// operation.
 async fn fetch_progress_lines(
     cluster: &ClusterClient,
     service: &str,
@@ -365,7 +372,8 @@ async fn fetch_progress_lines(
 ) -> CliResult<Vec<String>> {
     let answer = explain(cluster, service).await?;
     let mut lines: Vec<_> = answer.report.iter().map(|line| line.text.clone()).collect();
-    // The leader's line may be about the fault instead.
+    // The leader's report may describe the underlying fault without mentioning that the operation
+    // is waiting.
     if !work.waits_for.is_empty() && !lines.iter().any(|line| line.ends_with(&work.waits_for)) {
         lines.push(format!("{} {} waits: {}", kind_name(work.kind), work.id, work.waits_for));
     }
@@ -378,8 +386,8 @@ async fn explain(cluster: &ClusterClient, service: &str) -> CliResult<v1::Explai
     cluster.call("read the state of the service", method::EXPLAIN, &request).await
 }
 
-/// The warnings about settings that are not in force after finished work. `answer` is `None` if the leader
-/// has not answered.
+/// Returns warnings about settings that are not in effect after the operation has finished.
+/// `answer` is `None` if the leader did not respond.
 fn settings_warnings(answer: Option<&v1::ExplainResponse>, work: &v1::Work) -> Vec<String> {
     let mut warnings = Vec::new();
     let views = answer.map_or(&[][..], |it| &it.instances);
@@ -407,7 +415,8 @@ fn settings_warnings(answer: Option<&v1::ExplainResponse>, work: &v1::Work) -> V
     warnings
 }
 
-/// The conditions of these kinds on the instances of the work.
+/// Formats the conditions of the given `kinds` that the operation's instances report, one line
+/// each.
 fn condition_lines(answer: &v1::ExplainResponse, work: &v1::Work, kinds: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for one in answer.instances.iter().filter(|one| work.instances.contains(&one.instance)) {
@@ -419,7 +428,7 @@ fn condition_lines(answer: &v1::ExplainResponse, work: &v1::Work, kinds: &[&str]
     found
 }
 
-/// Each verb that moves a primary says this before it acts.
+/// Note that is printed before a command changes the primary.
 pub const UNLOGGED_TABLES_NOTE: &str =
     "note: unlogged tables are empty after a change of the primary";
 

@@ -1,18 +1,18 @@
-//! Chooses which progress lines `restart`, `reload` and `reinit` print while they wait.
+//! Chooses which progress lines `regent restart`, `reload` and `reinit` print while they wait.
 //!
-//! The command polls the leader, and gets mostly the same lines each time. Each line is printed once. The
-//! exception is a fault that outlasts later output: if a new clone fails to start for the same reason as
-//! the old data, the last line on the screen must be that reason, and not the clone's percentage.
+//! Most polls of the Raft leader return the same lines, so each line is normally printed once. A
+//! persistent fault is repeated: if a new clone fails to start for the same reason as the old data,
+//! the last line on the screen must be that reason, not the clone's percentage.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// A line with a counter, such as the size of a clone, is printed at most this often.
 const COUNTER_PRINT_INTERVAL: Duration = Duration::from_secs(5);
-/// After this time without output, blocked work repeats what its instances report.
+/// After this time without output, a blocked operation prints the messages of its instances again.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
 
-/// What has been printed so far.
+/// Remembers which progress lines have been printed, in order to suppress repeats.
 #[derive(Default)]
 pub struct ProgressFilter {
     seen_lines: BTreeSet<String>,

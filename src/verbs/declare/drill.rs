@@ -1,4 +1,4 @@
-//! The plan of a drill, from its file.
+//! Parses the plan of a failover drill from a TOML file.
 
 use regent_core::time::WallMs;
 use regent_rpc::convert::drills::{ACTIONS, plan_from_proto};
@@ -9,13 +9,13 @@ use super::reader::{TomlReader, TomlSection};
 use crate::error::{CliError, CliResult};
 use crate::instant;
 
-/// A plan to begin with.
+/// The example plan that `regent drill template` prints.
 pub const TEMPLATE: &str = include_str!("drill.toml");
 
-/// Reads and checks a plan. `file` is its name for people.
+/// Parses and validates a drill plan. `file` is the file name to show in error messages.
 ///
 /// # Errors
-/// The problems, each with line, field and fix.
+/// Lists the problems, each with its line, field and suggested fix.
 pub fn parse(file: &str, text: &str) -> CliResult<v1::DrillPlan> {
     let failed = || CliError::usage(format!("{file} is not a valid drill plan"));
     let document =
@@ -73,7 +73,8 @@ fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
     }
 }
 
-/// A key of another kind of step is refused: `to` on a kill would otherwise hit the primary.
+/// Parses one step, and rejects keys that belong to another kind of step. Otherwise a `kill` step
+/// that specifies its target with `to` could kill the primary.
 fn step<'t>(reader: &mut TomlReader<'t>, part: TomlSection<'_, 't>) -> Option<v1::DrillStep> {
     let action = reader.text(&part, "do").unwrap_or_default();
     let keys: &[&str] = match action.as_str() {

@@ -1,4 +1,5 @@
-//! Service declarations in TOML: from a file to a checked [`Declaration`], every problem at once.
+//! Parses a service declaration in TOML into a validated [`Declaration`], and reports all problems
+//! at once.
 //!
 //! ```toml
 //! name = "orders"
@@ -14,9 +15,10 @@
 //! priority = 100
 //! locality = { region = "eu", zone = "a", host = "db1" }
 //! ```
-//! Whether a declaration makes sense is judged by the core (`ServiceSpec::validate`), here before
-//! anything is sent and by `apply` again. What is judged here is only what the core cannot see:
-//! keys that do not exist and values of another type.
+//!
+//! This module itself checks only for unknown keys and values of the wrong type.
+//! `ServiceSpec::validate` checks the meaning, once here before anything is sent, and again when
+//! the declaration is applied.
 
 pub mod drill;
 pub mod pair;

@@ -1,4 +1,5 @@
-//! The declaration of a pair: a file with the key `sites`.
+//! Parses the declaration of an active-active pair, which is recognized by its `sites` key. A site
+//! is one half of the pair.
 
 use regent_core::id::{PartitionName, ServiceName};
 use regent_core::spec::{PairSpec, PartitionSpec, TopologyKind};
@@ -22,10 +23,11 @@ const TOP_LEVEL_KEYS: [&str; 11] = [
     "routers_ms",
 ];
 
-/// Reads and judges the declaration of a pair; `None`: the file declares none. `file` is its name for people.
+/// Parses and validates the declaration of a pair. Returns `None` if `text` is not TOML with a
+/// `sites` key. `file` is the file name to show in error messages.
 ///
 /// # Errors
-/// Every problem, each with line, field and fix.
+/// Lists every problem, each with its line, field and suggested fix.
 pub fn parse(file: &str, text: &str) -> CliResult<Option<PairSpec>> {
     let document = DeTable::parse(text).ok().filter(|it| it.get_ref().get("sites").is_some());
     let Some(document) = document else { return Ok(None) };
@@ -44,7 +46,8 @@ pub fn parse(file: &str, text: &str) -> CliResult<Option<PairSpec>> {
         .hint("docs/two-sites.md has an example"))
 }
 
-/// `None` only together with a problem.
+/// Reads a pair from the top-level table. Returns `None` only after recording a problem in
+/// `reader`.
 fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
     let top = reader.enter_table("", table, &TOP_LEVEL_KEYS);
     let pair = required_name(reader, &top, "name", ServiceName::parse, "shop");

@@ -1,5 +1,5 @@
-//! Reads a TOML table key by key and remembers every problem with its line, so that people mend a
-//! file once and not once per problem.
+//! Reads TOML tables key by key, and collects every problem with its line number, so that the user
+//! can fix them all at once.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -11,33 +11,32 @@ use toml::de::{DeArray, DeTable, DeValue};
 
 use regent_rpc::suggest;
 
-/// What was found so far.
+/// Reads typed values from TOML tables. A getter returns `None` for a missing key; for an invalid
+/// value it also records a problem.
 pub struct TomlReader<'t> {
     text: std::marker::PhantomData<&'t str>,
-    /// Where each line ends.
+    /// Byte offset of each newline in the file.
     newline_offsets: Vec<usize>,
-    /// Line of each field seen, for problems that are found later.
+    /// Line number of each field seen so far, used to locate problems that validation finds later.
     field_lines: BTreeMap<String, usize>,
     problems: Vec<SpecError>,
 }
 
-/// A table of the file and its path.
+/// A TOML table together with its path in the file.
 pub struct TomlSection<'a, 't> {
-    /// `policy`, `instances[1]`; empty at the top.
+    /// Path of the table, such as `policy` or `instances[1]`. Empty for the top level.
     pub path: String,
-    /// The table.
     pub table: &'a DeTable<'t>,
 }
 
 impl TomlSection<'_, '_> {
-    /// The path of one of its keys.
+    /// Returns the full path of `key` in this table, such as `policy.mode`.
     pub fn field_path(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 }
 
 impl<'t> TomlReader<'t> {
-    /// A reader of this text.
     pub fn new(text: &'t str) -> Self {
         let newline_offsets = text.match_indices('\n').map(|(at, _)| at).collect();
         Self {
@@ -48,12 +47,12 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// Whether everything was right so far.
+    /// True if no problem has been recorded.
     pub fn is_clean(&self) -> bool {
         self.problems.is_empty()
     }
 
-    /// Remembers a problem.
+    /// Records a problem with `field`, together with a suggested fix.
     pub fn add_problem(
         &mut self,
         field: impl Into<String>,
@@ -67,12 +66,12 @@ impl<'t> TomlReader<'t> {
         });
     }
 
-    /// Remembers problems found by others.
+    /// Records problems that were found elsewhere, such as by validation.
     pub fn add_problems(&mut self, problems: Vec<SpecError>) {
         self.problems.extend(problems);
     }
 
-    /// Every problem as a line `file:line: field: what; fix`, in the order of the file.
+    /// Formats each problem as `file:line: field: what; fix`, sorted by line number.
     pub fn report(mut self, file: &str) -> Vec<String> {
         let lines = std::mem::take(&mut self.field_lines);
         let mut found: Vec<(usize, String)> = std::mem::take(&mut self.problems)
@@ -86,7 +85,8 @@ impl<'t> TomlReader<'t> {
         found.into_iter().map(|(_, text)| text).collect()
     }
 
-    /// Begins with a table: remembers the lines of its keys and refuses those that do not exist.
+    /// Starts reading a table: records the line of each key, and reports the keys that are not in
+    /// `known`.
     pub fn enter_table<'a>(
         &mut self,
         path: impl Into<String>,
@@ -109,7 +109,7 @@ impl<'t> TomlReader<'t> {
         part
     }
 
-    /// A text, if it is there.
+    /// Returns the string at `key`, or `None` if it is missing or invalid.
     pub fn text(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<String> {
         let value = part.table.get(key)?;
         match value.get_ref() {
@@ -118,7 +118,7 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// A whole number, if it is there.
+    /// Returns the non-negative integer at `key`, or `None` if it is missing or invalid.
     pub fn number(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u64> {
         let value = part.table.get(key)?;
         match value.get_ref() {
@@ -140,7 +140,7 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// A number that fits 32 bits, if it is there.
+    /// Returns the integer at `key`, or `None` if it is missing or not a valid `u32`.
     pub fn number_u32(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u32> {
         let number = self.number(part, key)?;
         match u32::try_from(number) {
@@ -156,7 +156,8 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// One of a few words, if it is there.
+    /// Parses the string at `key`, which must be one of `words`. Returns `None` if it is missing or
+    /// invalid.
     pub fn choice<T: FromStr>(
         &mut self,
         part: &TomlSection<'_, 't>,
@@ -175,7 +176,7 @@ impl<'t> TomlReader<'t> {
         None
     }
 
-    /// True or false, if it is there.
+    /// Returns the boolean at `key`, or `None` if it is missing or invalid.
     pub fn flag(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<bool> {
         let value = part.table.get(key)?;
         match value.get_ref() {
@@ -184,7 +185,7 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// A table, if it is there.
+    /// Returns the nested table at `key`, or `None` if it is missing or invalid.
     pub fn table<'a>(&mut self, part: &TomlSection<'a, 't>, key: &str) -> Option<&'a DeTable<'t>> {
         let value = part.table.get(key)?;
         match value.get_ref() {
@@ -193,7 +194,7 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// A list, if it is there.
+    /// Returns the array at `key`, or `None` if it is missing or invalid.
     pub fn list<'a>(&mut self, part: &TomlSection<'a, 't>, key: &str) -> Option<&'a DeArray<'t>> {
         let value: &Spanned<DeValue<'t>> = part.table.get(key)?;
         match value.get_ref() {
@@ -202,7 +203,8 @@ impl<'t> TomlReader<'t> {
         }
     }
 
-    /// A list of texts, if it is there. `what` is one of them.
+    /// Returns the strings in the array at `key`, or `None` if there is no such array. `what`
+    /// describes a valid element in error messages.
     pub fn string_list(
         &mut self,
         part: &TomlSection<'_, 't>,
@@ -224,7 +226,7 @@ impl<'t> TomlReader<'t> {
         Some(texts)
     }
 
-    /// Says that a value has the wrong type.
+    /// Records that `field` has the wrong type, and returns `None`.
     pub fn wrong_type<T>(&mut self, field: String, got: &DeValue<'_>, want: &str) -> Option<T> {
         let kind = got.type_str();
         let article = if kind.starts_with(['a', 'i']) { "an" } else { "a" };
@@ -232,7 +234,7 @@ impl<'t> TomlReader<'t> {
         None
     }
 
-    /// Remembers where a field stands.
+    /// Records the line number of `field`, given its byte offset `at`.
     pub fn record_position(&mut self, field: impl Into<String>, at: usize) {
         let line = self.line(at);
         self.field_lines.insert(field.into(), line);
@@ -243,7 +245,8 @@ impl<'t> TomlReader<'t> {
     }
 }
 
-/// The line of a field, or of the nearest table around it: a key that is missing has no line.
+/// Returns the line of `field` or, if the key is missing from the file, the line of the nearest
+/// enclosing table.
 fn line_of(lines: &BTreeMap<String, usize>, field: &str) -> Option<usize> {
     let mut path = field;
     loop {

@@ -1,4 +1,4 @@
-//! One service's declaration.
+//! Parses and validates the TOML declaration of one service.
 
 use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceName};
 use regent_core::spec::{
@@ -12,7 +12,8 @@ use super::reader::{TomlReader, TomlSection};
 use super::settings;
 use crate::error::{CliError, CliResult};
 
-/// A declaration to begin with; every key is in it. `make fix` writes its policy from [`POLICY_KEYS`].
+/// An example declaration that contains every key. `make fix` generates its policy section from
+/// [`POLICY_KEYS`].
 pub const TEMPLATE: &str = include_str!("template.toml");
 
 const TOP_LEVEL_KEYS: [&str; 8] = [
@@ -28,15 +29,15 @@ const TOP_LEVEL_KEYS: [&str; 8] = [
 const INSTANCE_KEYS: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
 const LOCALITY_KEYS: [&str; 3] = ["region", "zone", "host"];
-/// A hint lists the keys of `[policy]` in this order, and any other key after them.
+/// Order in which error hints list the keys of `[policy]`. Any other keys come last.
 const HINT_ORDER: &str = "mode ttl_ms sync_standbys min_sync_standbys on_too_few_sync on_lowered_sync \
     on_coordinator_loss loss_bound max_failover_scope survive restart_grace_ms failover_cooldown_ms \
     await_routers sync_scope hold_limit_ms rpo_ms on_rpo primary_regions data_regions tier approvals \
     read_weights tags detection check verify";
 
-/// Which ttl is long enough (C6) depends on the cluster's Raft profile, and only the cluster knows
-/// it: here the ttl is judged by the fastest cluster there could be, so that nothing is refused
-/// which a cluster would allow.
+/// Timing of the fastest possible cluster, used to check the TTL against the lease timing budget
+/// rule (C6). Only the cluster knows its real Raft timing, so the CLI uses these values to avoid
+/// rejecting a TTL that the cluster would accept.
 const FASTEST_TIMING: Timing = Timing {
     heartbeat_ms: 1,
     election_min_ms: 3,
@@ -46,19 +47,18 @@ const FASTEST_TIMING: Timing = Timing {
     dial_ms: 1,
 };
 
-/// What a file declares.
+/// The content of a service declaration file.
 #[derive(Clone, Debug)]
 pub struct Declaration {
-    /// The service.
     pub spec: ServiceSpec,
-    /// The settings of its PostgreSQL servers.
+    /// Settings of the service's PostgreSQL servers.
     pub settings: ServiceSettings,
 }
 
-/// Reads, checks and judges a declaration. `file` is its name for people.
+/// Parses and validates a service declaration. `file` is the file name to show in error messages.
 ///
 /// # Errors
-/// Every problem, each with line, field and fix.
+/// Lists every problem, each with its line, field and suggested fix.
 pub fn parse(file: &str, text: &str) -> CliResult<Declaration> {
     let failed = || CliError::usage(format!("{file} is not a valid service declaration"));
     let document = DeTable::parse(text)
@@ -79,7 +79,8 @@ pub fn parse(file: &str, text: &str) -> CliResult<Declaration> {
     Err(error.hint("`regent services template` prints an example declaration"))
 }
 
-/// `None` only together with a problem.
+/// Reads a declaration from the top-level table. Returns `None` only after recording a problem in
+/// `reader`.
 pub(super) fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<Declaration> {
     let top = reader.enter_table("", table, &TOP_LEVEL_KEYS);
     let name = required_name(reader, &top, "name", ServiceName::parse, "orders");
@@ -158,7 +159,8 @@ fn instances<'t>(
     instances
 }
 
-/// Priority of an instance that does not say one: any but 0, which is "never".
+/// Failover priority of an instance that declares none. The value is arbitrary, except that 0 would
+/// mean "never promote".
 const DEFAULT_PRIORITY: u32 = 100;
 
 fn locality<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Locality {
@@ -203,7 +205,7 @@ fn policy<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Option<
     if part.table.get("mode").is_none() {
         reader.add_problem("policy.mode", "it is missing", MISSING_MODE_HINT);
     }
-    // With a mode that is not known the other keys are still read, for their problems.
+    // Read the other keys even if the mode is invalid, so that their problems are reported too.
     let mut policy = Policy::default_for(mode.unwrap_or(ReplicationMode::Quorum));
     policy_table(reader, &part, "", &mut policy);
     mode.map(|_| policy)
@@ -213,7 +215,8 @@ fn policy_keys_in(table: &str) -> Vec<&'static str> {
     POLICY_KEYS.iter().map(|key| key.path()).filter(|it| it.0 == table).map(|it| it.1).collect()
 }
 
-/// Reads `[policy]`, whose `table` is empty, or one of its tables.
+/// Reads the keys of `[policy]` if `table` is empty, and otherwise the keys of the subtable with
+/// that name.
 fn policy_table<'t>(
     reader: &mut TomlReader<'t>,
     part: &TomlSection<'_, 't>,
@@ -245,7 +248,7 @@ fn policy_table<'t>(
                 continue;
             }
         };
-        // Each value was read by the kind of its key, so it fits.
+        // The result can be ignored, because each value was read as the type that its key requires.
         _ = value.and_then(|value| key.declare(policy, value));
     }
 }

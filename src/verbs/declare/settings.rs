@@ -1,4 +1,5 @@
-//! The settings of PostgreSQL in a declaration: `[postgresql]`, and what single instances have of their own.
+//! Parses the PostgreSQL settings in a declaration: the `[postgresql]` table and the per-instance
+//! overrides.
 
 use regent_core::spec::{InstanceSettings, Parameters, ServiceSettings};
 use toml::de::DeValue;
@@ -7,7 +8,7 @@ use super::reader::{TomlReader, TomlSection};
 
 const POSTGRESQL_KEYS: [&str; 3] = ["parameters", "access", "ident"];
 
-/// `[postgresql]`.
+/// Reads the `[postgresql]` table, or returns the defaults if it is missing.
 pub(super) fn settings<'t>(
     reader: &mut TomlReader<'t>,
     top: &TomlSection<'_, 't>,
@@ -24,7 +25,7 @@ pub(super) fn settings<'t>(
     }
 }
 
-/// What an instance has of its own; `None`: nothing.
+/// Reads the settings of a single instance. Returns `None` if they are all defaults.
 pub(super) fn instance_settings<'t>(
     reader: &mut TomlReader<'t>,
     part: &TomlSection<'_, 't>,
@@ -37,12 +38,14 @@ pub(super) fn instance_settings<'t>(
     (own != InstanceSettings::default()).then_some(own)
 }
 
-/// Names are PostgreSQL's, so none is unknown here. A value is a text, a number, or true and false.
+/// Reads a `parameters` table. Any name is accepted here, because PostgreSQL defines the names. A
+/// value can be a string, a number or a boolean.
 fn parameters<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Parameters {
     let Some(table) = reader.table(part, "parameters") else { return Parameters::new() };
     let mut parameters = Parameters::new();
     for (key, value) in table {
-        // PostgreSQL ignores the case, and itself writes `TimeZone`.
+        // Parameter names are case-insensitive, and PostgreSQL itself prints some in mixed case,
+        // such as `TimeZone`.
         let name = key.get_ref().to_ascii_lowercase();
         let field = format!("{}.{name}", part.field_path("parameters"));
         reader.record_position(field.clone(), key.span().start);

@@ -1,5 +1,6 @@
-//! Each form of a policy, pinned in `testdata/policy`, and the template and the reference, which are made
-//! from the table of keys. `UPDATE=1` rewrites all these files.
+//! Compares each representation of a policy with the golden files in `testdata/policy`, and checks
+//! the template and the reference that are generated from the table of policy keys. `UPDATE=1`
+//! rewrites all these files.
 
 use std::fmt::Write as _;
 

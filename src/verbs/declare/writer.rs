@@ -1,4 +1,4 @@
-//! Writes a declaration as a file that reads back without a difference.
+//! Writes a declaration as TOML that parses back to the same declaration.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use regent_core::spec::{KeyValue, KeyValues, PairSpec, Parameters};
 use super::Declaration;
 use crate::render::is_terminal_control;
 
-/// A text on one line, with no character that a terminal would obey.
+/// Quotes `text` as a single-line TOML string, and escapes terminal control characters.
 fn quoted(text: &str) -> String {
     if text.contains(['"', '\\']) && !text.contains(|c| c == '\'' || is_terminal_control(c)) {
         return format!("'{text}'");
@@ -65,7 +65,8 @@ impl TomlWriter {
     }
 }
 
-/// The file of a service. It has each key of the policy, so a changed default changes no file.
+/// Returns the TOML file for a service. Every policy key is written explicitly, so that a later
+/// change of a default does not change the file's meaning.
 pub fn service(Declaration { spec, settings }: &Declaration) -> String {
     let mut file = TomlWriter::default();
     file.text("name", &spec.name);
@@ -103,7 +104,7 @@ pub fn service(Declaration { spec, settings }: &Declaration) -> String {
     file.0
 }
 
-/// The file of a pair.
+/// Returns the TOML file for an active-active pair.
 pub fn pair(spec: &PairSpec) -> String {
     let PairSpec {
         name,

@@ -1,4 +1,5 @@
-//! Clusters: how the endpoints of a side are used.
+//! Builds xDS clusters, which define load balancing and health checks for a service's write or read
+//! endpoints.
 
 use envoy_types::pb::envoy::config::cluster::v3 as cds;
 use envoy_types::pb::envoy::config::core::v3 as base;
@@ -15,7 +16,7 @@ use crate::tuning::{
     MAX_SESSIONS, UPDATE_MERGE_WINDOW, panic_threshold,
 };
 
-/// The cluster; its endpoints come on the same stream.
+/// Builds the cluster called `name`. Its endpoints are delivered by EDS on the same stream.
 pub(super) fn cluster(
     name: &ResourceName,
     partition: Option<&PartitionName>,
@@ -56,7 +57,8 @@ pub(super) fn cluster(
     Resource::new(ResourceKind::Cluster, name.to_string(), None, &cluster)
 }
 
-/// Without this, Envoy refuses a cluster's 1,025th session.
+/// Returns circuit breakers without a practical limit. By default, Envoy refuses a cluster's
+/// 1,025th session.
 fn unlimited_circuit_breakers() -> cds::CircuitBreakers {
     let most = Some(u32_to_proto(MAX_SESSIONS));
     cds::CircuitBreakers {
@@ -81,7 +83,8 @@ fn health_check(
     let http = HttpHealthCheck { path, ..Default::default() };
     base::HealthCheck {
         timeout: Some(duration_to_proto(check.timeout)),
-        // Envoy's default without traffic is a minute, in which a fence would not be noticed.
+        // Use the same interval without traffic. With Envoy's default of one minute, a fenced
+        // primary could go unnoticed for that long.
         interval,
         no_traffic_interval: interval,
         unhealthy_interval: Some(duration_to_proto(check.unhealthy_interval)),

@@ -1,11 +1,12 @@
-//! Endpoints: the instances that take the sessions of a side now.
+//! Builds the EDS resources, which list the instances that currently accept a service's writes or
+//! reads.
 //!
-//! A client refuses a whole answer for one bad detail, so this module rules such details out.
-//! gRPC's clients demand a locality on every group, each one once per priority, no weight of zero,
-//! no address twice and no gap between priorities. Envoy demands IP addresses.
+//! A client rejects a whole response because of one invalid detail. gRPC clients require a locality
+//! on every group (unique per priority), nonzero weights, unique addresses and contiguous
+//! priorities. Envoy requires IP addresses.
 //!
-//! At most one endpoint takes writes. No endpoint has a lower priority than that one, because a
-//! router would fall back to such an endpoint.
+//! At most one endpoint accepts writes. The write route never has an endpoint of lower priority,
+//! because a router would fall back to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,29 +24,29 @@ use crate::client::{ClientKind, XdsClient};
 use crate::names::{ResourceKind, ResourceName, RouteSide};
 use crate::tuning::MAX_WEIGHT;
 
-/// The endpoints of one side of a service.
+/// The EDS resource for a service's write or read route, and the instances that had to be omitted
+/// from it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EndpointAssignment {
-    /// What to send. `None`: nothing, because this node cannot say now which instances serve. For
-    /// example, it can prove neither that the primary serves nor that it does not. A client keeps
-    /// what it was sent before, and a client that was sent nothing yet waits.
+    /// The resource to send, or `None` if this coordinator cannot currently tell which instances
+    /// serve, for example whether the primary accepts writes. A client then keeps its previous
+    /// endpoints, or waits if it has none.
     pub resource: Option<Resource>,
-    /// The instances that are left out, and why. In the order of the routes.
+    /// The omitted instances with their reasons, in the order of the routes.
     pub unroutable: Vec<UnroutableInstance>,
 }
 
-/// An instance that no router can be sent to. The node resolves names before it passes routes on,
-/// so that they have IP addresses.
+/// An instance that is omitted from the endpoints because its address is unusable. The coordinator
+/// is expected to have resolved host names to IP addresses beforehand.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{instance} is omitted from the xDS endpoints: {why}")]
 pub struct UnroutableInstance {
-    /// The instance.
     pub instance: InstanceName,
-    /// What is wrong with its address.
+    /// The reason why the address is unusable.
     pub why: String,
 }
 
-/// The endpoints of `side`, as `client` should see them.
+/// Builds the write or read endpoints of a service for `client`.
 pub fn endpoints(routes: &Routes, side: RouteSide, client: &XdsClient) -> EndpointAssignment {
     let nothing_yet = || EndpointAssignment { resource: None, unroutable: Vec::new() };
     let tiers = match side {
@@ -68,7 +69,8 @@ pub fn endpoints(routes: &Routes, side: RouteSide, client: &XdsClient) -> Endpoi
     let mut priority = 0;
     for tier in tiers {
         let tier = group_by_locality(tier, priority, routes.epoch, client.kind, &mut addresses);
-        // A tier without a usable address takes no priority: there must be no gaps.
+        // A tier without a usable address gets no priority number, because priorities must be
+        // contiguous.
         priority += u32::from(!tier.is_empty());
         groups.extend(tier);
     }
@@ -84,22 +86,24 @@ pub fn endpoints(routes: &Routes, side: RouteSide, client: &XdsClient) -> Endpoi
     EndpointAssignment { resource: Some(resource), unroutable: addresses.unroutable }
 }
 
-/// An endpoint that is said to a client.
+/// An endpoint to include in an EDS response.
 struct ListedEndpoint<'a> {
     endpoint: &'a RouteEndpoint,
-    /// Whether it takes sessions.
+    /// True if the endpoint accepts sessions. Otherwise it is listed as unhealthy.
     accepts_sessions: bool,
 }
 
-/// The primary, if there is one. An Envoy also gets the former primary, closed, until some seconds after the
-/// role change. Envoy keeps its open sessions to a host that is only left out. It cuts them off
-/// at a host that it knows and checks, once the agent there says that it is no primary. Other
-/// instances are not listed as closed. Envoy checks a new host at once, but a known host only at
-/// its next turn, so it would use a new primary late.
+/// Returns the write endpoints: the primary, if any, and for Envoy also the former primary, marked
+/// unhealthy, until a few seconds after the role change.
+///
+/// Envoy keeps its sessions to a host that is merely omitted, but closes them when a listed host
+/// fails its health check. Other instances are not listed, because Envoy checks a new host
+/// immediately but a known host only at the next interval, which would delay the use of a new
+/// primary.
 fn write_endpoints(routes: &Routes, flavour: ClientKind) -> Vec<ListedEndpoint<'_>> {
     let primary = routes.write.primary();
     let closed = routes.former.iter().filter(|_| flavour == ClientKind::Envoy);
-    // It comes first: if two have one address, it is the primary's.
+    // List the primary first, so that it keeps the address if two instances share one.
     let primary =
         primary.into_iter().map(|endpoint| ListedEndpoint { endpoint, accepts_sessions: true });
     primary
@@ -107,8 +111,8 @@ fn write_endpoints(routes: &Routes, flavour: ClientKind) -> Vec<ListedEndpoint<'
         .collect()
 }
 
-/// The endpoints of one priority, by locality. The weight of a locality is that of its endpoints
-/// together, so that each gets the same share wherever it is.
+/// Groups the endpoints of one priority by locality. A locality's weight is the sum of its
+/// endpoints' weights, so an endpoint's share does not depend on its location.
 fn group_by_locality(
     tier: Vec<ListedEndpoint<'_>>,
     priority: u32,
@@ -155,7 +159,8 @@ fn lb_endpoint(
     let said = [("epoch", epoch.to_string()), ("instance", one.instance.to_string())];
     let (health, weight) = match accepts_sessions {
         true => (base::HealthStatus::Unknown, one.weight.clamp(1, MAX_WEIGHT)),
-        // The instance's own weight follows its lag, which does not matter for a closed endpoint.
+        // Use a constant weight, because the instance's own weight varies with its lag, which is
+        // irrelevant for an unhealthy endpoint.
         false => (base::HealthStatus::Unhealthy, MAX_WEIGHT),
     };
     LbEndpoint {
@@ -166,9 +171,9 @@ fn lb_endpoint(
     }
 }
 
-/// The address where Envoy asks the agent. Envoy takes no host names here either, so a name is
-/// taken to mean the instance's own host. An instance without a port for checks is not checked, and
-/// so counts as healthy.
+/// Tells Envoy where to send health checks for an instance. Envoy accepts no host names here, so a
+/// host name is assumed to mean the instance's own host. Without a health check port, the instance
+/// is not checked and counts as healthy.
 fn health_check_config(check: &str) -> HealthCheckConfig {
     if let Ok(address) = check.parse::<SocketAddr>() {
         let port_value = address.port().into();
@@ -186,7 +191,8 @@ fn health_check_config(check: &str) -> HealthCheckConfig {
     }
 }
 
-/// The locality of an instance. A locality must be named, even if none was declared.
+/// Returns `locality`, or the zone "unknown" if none was declared, because clients require a named
+/// locality.
 fn locality_or_unknown(locality: &Locality) -> Locality {
     if *locality == Locality::default() {
         return Locality { zone: "unknown".into(), ..Locality::default() };
@@ -194,7 +200,7 @@ fn locality_or_unknown(locality: &Locality) -> Locality {
     locality.clone()
 }
 
-/// The addresses that were given out, each once.
+/// Validates endpoint addresses, and ensures that each appears only once in a response.
 #[derive(Default)]
 struct AddressRegistry {
     taken: BTreeSet<SocketAddr>,

@@ -1,4 +1,5 @@
-//! Listeners and route configurations: how clients reach the cluster of the same name.
+//! Builds xDS listeners and route configurations, which direct clients to the cluster of the same
+//! name.
 
 use envoy_types::pb::envoy::config::listener::v3 as lds;
 use envoy_types::pb::envoy::config::route::v3 as rds;
@@ -12,7 +13,8 @@ use crate::client::{ClientKind, XdsClient};
 use crate::names::{ResourceKind, ResourceName};
 use crate::tuning::IDLE_TIMEOUT;
 
-/// The listener. An Envoy has one where its metadata says so, and no other.
+/// Builds the listener called `name`. Returns `None` for an Envoy whose metadata has no listen
+/// address for that name.
 pub(super) fn listener(name: &ResourceName, client: &XdsClient) -> Option<Resource> {
     let listener = match client.kind {
         ClientKind::Grpc => grpc_listener(name),
@@ -30,7 +32,7 @@ pub(super) fn listener(name: &ResourceName, client: &XdsClient) -> Option<Resour
     Some(Resource::new(ResourceKind::Listener, name.to_string(), None, &listener))
 }
 
-/// One that has no route for anything.
+/// Builds a placeholder listener that has no routes.
 pub(super) fn placeholder(name: &str) -> Resource {
     let nothing =
         rds::RouteConfiguration { name: format!("there is no {name}"), ..Default::default() };
@@ -77,7 +79,7 @@ fn api_listener(name: &str, routes: RouteSpecifier) -> lds::Listener {
     }
 }
 
-/// The route configuration: everything to the cluster.
+/// Builds a route configuration that sends every request to the cluster of the same name.
 pub(super) fn route(name: &ResourceName) -> Resource {
     let to_cluster = rds::RouteAction {
         cluster_specifier: Some(rds::route_action::ClusterSpecifier::Cluster(name.to_string())),

@@ -1,11 +1,10 @@
-//! Resources: messages that follow from the routes and the client, and their versions.
+//! Builds the xDS resources and their versions from the routes and the client's description.
 //!
-//! Of all four kinds only the endpoints change with the routes. The others say how a side of a
-//! service is reached, and stay as long as the service does. So a failover is one EDS answer, and
-//! Envoy has nothing to warm.
+//! Only the endpoints change with the routes. The other three resource types stay the same while
+//! the service exists, so a failover is a single EDS response and Envoy has nothing to warm.
 //!
-//! The same content has the same bytes, and so the same version, on each node. A client that goes
-//! on with another node is not told again what it knows.
+//! Equal content is encoded to equal bytes, and so has the same version on every coordinator. A
+//! client that switches coordinators is therefore not sent what it already has.
 
 mod cluster;
 mod endpoints;
@@ -27,17 +26,20 @@ use crate::tuning::{KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES};
 
 pub use endpoints::{EndpointAssignment, UnroutableInstance, endpoints};
 
-/// One resource, as it is sent.
+/// An encoded xDS resource with its name and version.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resource {
-    /// Its name: a [`Name`], except for a closed listener, which can have any name.
+    /// The resource name. It is a valid [`Name`], except for a placeholder listener, which can have
+    /// any name.
     pub name: String,
-    /// A hash of its bytes. Endpoints have their epoch before it: `1.173-9f3c…`.
+    /// A hash of the encoded message. For endpoints it is prefixed with the epoch, as in
+    /// `1.173-9f3c…`.
     pub version: String,
-    /// For endpoints: the epoch of their routes, and the revision at which these were read. The
-    /// revision is no part of the version, because the same content may be read at any revision.
+    /// The epoch of the routes and the revision at which they were read, or `None` for resources
+    /// other than endpoints. The revision is not part of the version, because the same content can
+    /// be read at many revisions.
     pub routes_position: Option<(Epoch, Revision)>,
-    /// The message.
+    /// The encoded protobuf message.
     pub body: Any,
 }
 
@@ -58,8 +60,9 @@ impl Resource {
     }
 }
 
-/// A resource that stays as long as its service does; [`endpoints`] makes the endpoints. `None`:
-/// this client has no resource of this name.
+/// Builds a cluster, listener or route configuration, which stays the same while its service
+/// exists. Returns `None` if this client has no such resource, and for endpoints, which
+/// [`endpoints`] builds.
 pub fn static_resource(
     kind: ResourceKind,
     name: &ResourceName,
@@ -68,7 +71,7 @@ pub fn static_resource(
     static_resource_for_partition(kind, name, None, client)
 }
 
-/// The same where the routes may be those of a partition.
+/// Like `static_resource`, but for routes that may belong to a partition of an active-active pair.
 pub fn static_resource_for_partition(
     kind: ResourceKind,
     name: &ResourceName,
@@ -83,15 +86,15 @@ pub fn static_resource_for_partition(
     }
 }
 
-/// A listener without any route, for a library within a client that asks for a listener that does
-/// not exist. Without it the client would wait for 15 s, and tell its callers nothing meanwhile.
-/// With it the client refuses their calls at once, and goes on when a real listener comes.
+/// Builds a placeholder listener without routes, for a gRPC client that requests a listener that
+/// does not exist. The client then fails calls immediately instead of waiting for 15 s, and
+/// recovers when a real listener arrives.
 pub fn placeholder_listener(name: &str) -> Resource {
     listener::placeholder(name)
 }
 
-/// The version of an answer with many resources. An answer with one resource has that one's
-/// version.
+/// Returns the version of a response: a hash over all its resources, or the resource's own version
+/// if there is only one.
 pub fn version_of<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
     let mut all: Vec<_> = resources.into_iter().collect();
     if let [only] = all[..] {
@@ -112,7 +115,7 @@ fn to_any<M: Message + prost::Name>(message: &M) -> Any {
     Any { type_url: M::type_url(), value: message.encode_to_vec() }
 }
 
-/// "Ask on this same stream."
+/// Returns the config source that tells a client to fetch a resource over the same ADS stream.
 fn ads_config_source() -> base::ConfigSource {
     use base::config_source::ConfigSourceSpecifier::Ads;
     base::ConfigSource {
@@ -140,7 +143,8 @@ fn duration_to_proto(duration: Duration) -> proto::Duration {
     proto::Duration { seconds, nanos }
 }
 
-/// Envoy sets none by itself, so it would keep a session whose other end is gone without a word.
+/// Returns the TCP keepalive settings. Envoy enables none by default, so it would keep a session
+/// whose peer has silently disappeared.
 fn keepalive() -> base::TcpKeepalive {
     base::TcpKeepalive {
         keepalive_probes: Some(u32_to_proto(KEEPALIVE_PROBES)),

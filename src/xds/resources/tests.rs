@@ -1,4 +1,5 @@
-//! Tests of what each kind of client is sent, read back with the generated messages.
+//! Tests the xDS resources that each kind of client receives, by decoding them with the generated
+//! protobuf types.
 
 use super::*;
 use crate::client::ClientKind;

@@ -1,9 +1,9 @@
-//! The messages of an EDS answer, field for field as in Envoy's API, with the same bytes each time.
+//! Handwritten EDS messages that match Envoy's API on the wire, but always encode to the same
+//! bytes.
 //!
-//! The generated messages keep metadata in hash maps. Their order differs from node to node, and so
-//! would the bytes and the version, which is a hash of the bytes. On the wire a map is a list of
-//! entries, and here it is one, too. Only the fields that are used are here; tests read them back
-//! as the generated messages.
+//! The generated messages store metadata in hash maps, whose order would make the bytes, and so the
+//! version hash, differ between coordinators. These types store a map as a list of entries, and
+//! contain only the fields that Regent uses. Tests decode them as the generated messages.
 
 use envoy_types::pb::envoy::config::core::v3::Locality;
 use envoy_types::pb::envoy::config::endpoint::v3::Endpoint;
@@ -45,7 +45,8 @@ pub(super) struct LbEndpoint {
     pub load_balancing_weight: Option<UInt32Value>,
 }
 
-/// A message whose first field is a map: `envoy.config.core.v3.Metadata`, `google.protobuf.Struct`.
+/// A message whose first field is a map with a fixed order. It encodes both
+/// `envoy.config.core.v3.Metadata` and `google.protobuf.Struct`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct OrderedMap {
     #[prost(message, repeated, tag = "1")]
@@ -60,7 +61,7 @@ struct MapEntry {
     value: Vec<u8>,
 }
 
-/// Metadata of one filter, `name`, that is a struct of strings.
+/// Builds Envoy metadata that holds the string `fields` under the filter name `name`.
 pub(super) fn metadata<const N: usize>(name: &str, fields: [(&str, String); N]) -> OrderedMap {
     let entries = fields.into_iter().map(|(key, text)| {
         let value = Value { kind: Some(Is::StringValue(text)) };

@@ -1,5 +1,5 @@
-//! The incremental form. A request says what changed in what the client wants. A response says
-//! which of these resources changed.
+//! The incremental (delta) variant of xDS. A request lists changes to the subscription, and a
+//! response contains only the resources that have changed.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use crate::names::ResourceKind;
 use crate::resources::{Resource, version_of};
 use crate::tuning::MAX_NAMES;
 
-/// A stream of `DeltaAggregatedResources`.
+/// The session of a `DeltaAggregatedResources` stream.
 pub type DeltaSession = XdsSession<Incremental>;
 
-/// See [`Delta`].
+/// Marker type for the incremental variant of xDS.
 #[derive(Debug)]
 pub enum Incremental {}
 
@@ -35,8 +35,8 @@ impl XdsVariant for Incremental {
         }
     }
 
-    /// A change of the subscription counts whatever its nonce is, because the client does not
-    /// repeat it.
+    /// Applies subscription changes even if the nonce is stale, because the client does not repeat
+    /// them.
     fn subscribe(
         feed: &mut Subscription,
         client: &XdsClient,
@@ -57,8 +57,8 @@ impl XdsVariant for Incremental {
                 continue;
             }
             if !first {
-                // The client may have dropped this resource, and asked for it again before a
-                // request said so.
+                // Always resend, because the client may have dropped this resource and resubscribed
+                // without reporting the drop.
                 feed.forced.insert(name.clone());
             }
             feed.dirty.insert(name.clone());
@@ -69,22 +69,21 @@ impl XdsVariant for Incremental {
         }
         for name in gone {
             feed.explicit_names.remove(&name);
-            // A client that subscribes to everything still wants it, and gets it as if for the
-            // first time.
+            // If a wildcard subscription still covers this resource, it is sent again as if it were
+            // new.
             feed.last_sent.remove(&name);
             feed.dirty.insert(name);
         }
         feed.set_wildcard((feed.wildcard || all) && !none && feed.kind.supports_wildcard(), client);
         feed.forget_unsubscribed(client);
         if !first && feed.must_respond {
-            // A response may have reached the client after it unsubscribed. So resources that do
-            // not exist any more are removed by name.
+            // A response may have reached the client after it unsubscribed, so resources that no
+            // longer exist are removed explicitly.
             feed.forced.extend(feed.dirty.iter().cloned());
         }
         if first {
             for (name, version) in ask.initial_resource_versions {
-                // A client that subscribes to everything must also be told what does not exist any
-                // more.
+                // A wildcard subscriber must also learn which of its resources no longer exist.
                 if feed.wildcard || feed.explicit_names.contains(&name) {
                     feed.dirty.insert(name.clone());
                     feed.last_sent.insert(name, SentState::Version(version));
@@ -105,8 +104,8 @@ impl XdsVariant for Incremental {
             return None;
         }
         if feed.must_respond {
-            // The first answer to a client that subscribes to everything ends an Envoy's start, so
-            // it must be complete.
+            // The first response to a wildcard subscription must be complete, because it ends
+            // Envoy's initialization.
             let waits = |name: &String| {
                 matches!(route_cache.content(kind, name, client), ResourceState::Waiting)
             };
@@ -126,7 +125,8 @@ impl XdsVariant for Incremental {
             let said = feed.last_sent.get(&name);
             match route_cache.content(kind, &name, client) {
                 ResourceState::Waiting if forced => {
-                    // The resource is sent once it is known, whatever was said before.
+                    // Forget the last version sent, so that the resource is sent as soon as it is
+                    // known.
                     feed.last_sent.remove(&name);
                 }
                 ResourceState::Waiting => {}

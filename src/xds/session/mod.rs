@@ -1,23 +1,24 @@
-//! One ADS stream as a state machine: requests and news in, responses out; no clock, no I/O.
+//! The state machine of one Aggregated Discovery Service (ADS) stream. It turns requests and route
+//! updates into responses, without a clock or I/O.
 //!
 //! ```text
-//! asked(request) ─┐                                  ┌─► responses, what is referred to first
-//!                 ├─► Feed per kind: names, said, ───┼─► services to follow, and to follow no more
-//! told(routes) ───┘   in flight   ▲                  └─► notes: applied, refused, left out
-//!                              Table: routes of the services that are followed
+//! request ──────┐                                    ┌─► responses, dependencies first
+//!               ├─► subscription per resource type ──┼─► services to follow and unfollow
+//! route update ─┘                ▲                   └─► events: ACK, NACK, omitted instances
+//!                  cached routes of followed services
 //! ```
 //!
-//! One rule leads to most of the others: a resource is due when it differs from what this stream
-//! last said of it. So an ACK causes no new response. Neither does a refusal, because the client
-//! would refuse the same bytes again. A name of which nothing was said yet is answered.
+//! A resource is sent when it has not been sent yet, or differs from what this stream last sent. An
+//! ACK therefore causes no response, and neither does a NACK, because the client would reject the
+//! same bytes again. In addition:
 //!
-//! The protocol has some more rules:
-//! * After each answer with clusters, the stream sends their endpoints again. Envoy waits for these
-//!   when it warms a cluster, for 15 s if they do not come.
-//! * Clusters and listeners in state-of-the-world form are always sent as a whole, because a client
-//!   deletes what an answer leaves out. So they wait until everything in them is known.
-//! * In that form one answer of a kind is under way at a time, and newer content replaces what
-//!   waits. Endpoints are the exception: a failover does not wait for the ACK of an older answer.
+//! - After a response with clusters, their endpoints are sent again. Otherwise Envoy would wait 15
+//!   s for them while it warms the clusters.
+//! - State-of-the-world responses for clusters and listeners are always complete, because a client
+//!   deletes omitted resources. They are delayed until all their content is known.
+//! - In the state-of-the-world variant, only one response per type is unacknowledged at a time, and
+//!   the next one carries the latest content. Endpoints are exempt, so that a failover never waits
+//!   for an ACK.
 
 mod delta;
 mod route_cache;
@@ -42,16 +43,16 @@ use subscription::{NonceStatus, Subscription};
 pub use delta::DeltaSession;
 pub use sotw::SotwSession;
 
-/// What a stream does after an event.
+/// The actions that a stream must carry out after a request or a route update.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SessionOutput<Answer> {
-    /// To send, in this order.
+    /// Responses to send, in this order.
     pub responses: Vec<Answer>,
-    /// Services to follow from now on. The stream must first be told of their present routes.
+    /// Services to subscribe to. Their current routes must then be passed to the session.
     pub follow: Vec<ServiceName>,
-    /// Services that it needs no more.
+    /// Services whose routes the session no longer needs.
     pub unfollow: Vec<ServiceName>,
-    /// For logs and metrics.
+    /// Events to report in logs and metrics.
     pub events: Vec<StreamEvent>,
 }
 
@@ -61,83 +62,82 @@ impl<Answer> Default for SessionOutput<Answer> {
     }
 }
 
-/// An event on a stream that the node may want to know of.
+/// An event on an xDS stream that is reported to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
-    /// The client applied an answer.
+    /// The client accepted a response (ACK).
     Applied {
-        /// Of this kind.
+        /// Resource type of the response.
         kind: ResourceKind,
-        /// Of this version.
+        /// Version of the accepted response.
         version: String,
-        /// What it routes by now; of endpoints only.
+        /// The routes that the client now uses. Empty unless the response contained endpoints.
         routes: Vec<AppliedRoutes>,
     },
-    /// The client refused an answer, and goes on with what it had.
+    /// The client rejected a response (NACK), and keeps its previous configuration.
     Refused {
-        /// Of this kind.
+        /// Resource type of the response.
         kind: ResourceKind,
-        /// Of this version.
+        /// Version of the rejected response.
         version: String,
-        /// The version of the last answer of this kind that it applied, if it did any.
+        /// Version of the last response of this type that the client accepted, if any.
         last_accepted: Option<String>,
-        /// In its words.
+        /// The client's error message.
         why: String,
     },
-    /// The client asked for a kind that this server does not have. It gets no answer.
+    /// The client requested a resource type that this server does not support. No response is sent.
     UnknownKind {
-        /// What it asked for.
+        /// Type URL from the request.
         type_url: String,
     },
-    /// The instances that are left out of the endpoints of this side changed; empty: none is left
-    /// out.
+    /// The set of instances omitted from an endpoints resource has changed.
     LeftOut {
-        /// Of which endpoints.
+        /// Name of the endpoints resource.
         name: ResourceName,
-        /// The instances, and why each is left out.
+        /// The omitted instances with their reasons. Empty if none is omitted any more.
         unroutable: Vec<UnroutableInstance>,
     },
 }
 
-/// Routes whose endpoints a client has applied.
+/// Identifies the routes whose endpoints a client has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedRoutes {
-    /// The side of the service.
+    /// Name of the endpoints resource.
     pub name: ResourceName,
-    /// The epoch of the role.
+    /// Epoch of the service's primary in these routes.
     pub epoch: Epoch,
     /// The revision at which the routes were read.
     pub revision: Revision,
 }
 
-/// Why a request ends its stream.
+/// An error in a request that ends its stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidXdsRequest {
-    /// What the client says of itself cannot be read.
+    /// The client's description of itself is invalid.
     #[error(transparent)]
     Node(#[from] InvalidClientField),
-    /// Too many names of one kind.
+    /// The client requested too many resources of one type.
     #[error(
         "the xDS client requested {count} resources of one type, and the maximum is {MAX_NAMES}; \
          subscribe to fewer services"
     )]
     TooMany {
-        /// How many.
+        /// Number of requested resources.
         count: usize,
     },
-    /// No resource has a name this long.
+    /// A name in the request exceeds the length limit.
     #[error(
         "the xDS client requested a resource (a listener, cluster or endpoint list) whose name is \
          {length} bytes long, and the maximum is {MAX_NAME_BYTES}; correct the name in the client's \
          configuration"
     )]
     LongName {
-        /// How long.
+        /// Length of the name, in bytes.
         length: usize,
     },
 }
 
-/// The part of a request that both protocols share.
+/// The request fields that both variants of the xDS protocol share.
 #[derive(Debug)]
 pub struct RequestHeader {
     node: Option<Node>,
@@ -146,33 +146,35 @@ pub struct RequestHeader {
     error: Option<Status>,
 }
 
-/// One of the two forms of the protocol.
+/// A variant of the xDS protocol: state-of-the-world or incremental.
 pub trait XdsVariant {
-    /// A request.
+    /// The request message of this variant.
     type RequestMessage;
-    /// A response.
+    /// The response message of this variant.
     type ResponseMessage;
 
-    /// Takes the common part out of a request.
+    /// Moves the fields that both variants share out of a request.
     fn take_header(ask: &mut Self::RequestMessage) -> RequestHeader;
-    /// Applies what a request subscribes to. `turn`: what its nonce says of it.
+    /// Updates the subscription from a request. `turn` says how the request's nonce relates to the
+    /// responses sent so far.
     ///
     /// # Errors
-    /// [`Refusal`] if it is beyond a bound.
+    /// Returns [`InvalidXdsRequest`] if the request exceeds a limit.
     fn subscribe(
         feed: &mut Subscription,
         client: &XdsClient,
         turn: NonceStatus,
         ask: Self::RequestMessage,
     ) -> Result<(), InvalidXdsRequest>;
-    /// What is due of a kind now.
+    /// Builds the next response for a resource type, or returns `None` if nothing should be sent
+    /// now.
     fn next_response(
         stream: &mut XdsStreamState,
         kind: ResourceKind,
     ) -> Option<Self::ResponseMessage>;
 }
 
-/// What a stream remembers; the same in both protocols.
+/// The state of a stream that is common to both protocol variants.
 #[derive(Debug)]
 pub struct XdsStreamState {
     client: XdsClient,
@@ -191,18 +193,19 @@ impl XdsStreamState {
         self.last_nonce.to_string()
     }
 
-    /// Clusters were sent: their endpoints are due, changed or not.
+    /// Marks the endpoints of these clusters to be sent again, even if they are unchanged.
     fn resend_endpoints(&mut self, clusters: impl IntoIterator<Item = String>) {
         let feed = &mut self.subscriptions[ResourceKind::Endpoints as usize];
         feed.forced.extend(clusters.into_iter().filter(|name| feed.explicit_names.contains(name)));
     }
 }
 
-/// The state machine of one stream.
+/// The state machine of one xDS stream, for the protocol variant `P`.
 #[derive(Debug)]
 pub struct XdsSession<P> {
     stream: XdsStreamState,
-    /// Whether the node was read; only a stream's first request has one for certain.
+    /// True once the client's description has been read. Only the first request of a stream is
+    /// guaranteed to contain it.
     is_client_known: bool,
     unknown_type_urls: BTreeSet<String>,
     protocol: std::marker::PhantomData<fn() -> P>,
@@ -227,10 +230,11 @@ impl<P: XdsVariant> XdsSession<P> {
         &self.stream.client
     }
 
-    /// A request arrived.
+    /// Processes a request from the client.
     ///
     /// # Errors
-    /// [`Refusal`]: the stream must end with it, and nothing more be asked of this session.
+    /// Returns [`InvalidXdsRequest`] for an invalid request. The stream must then end, and this
+    /// session must not be used again.
     pub fn handle_request(
         &mut self,
         mut ask: P::RequestMessage,
@@ -257,7 +261,8 @@ impl<P: XdsVariant> XdsSession<P> {
         Ok(output)
     }
 
-    /// The routes of services changed; `None`: there is no such service, or none any more.
+    /// Processes new routes of services. `None` means that the service does not exist, or no longer
+    /// exists.
     pub fn update_routes(
         &mut self,
         news: impl IntoIterator<Item = (ServiceName, Option<Arc<Routes>>)>,
@@ -310,7 +315,7 @@ impl<P: XdsVariant> XdsSession<P> {
     }
 }
 
-/// A client's text as it is noted: one line, and no longer than it may be.
+/// Makes client-supplied text safe to report: a single line of at most `MAX_EVENT_TEXT_BYTES`.
 fn sanitize_client_text(text: &str) -> String {
     let text = printable(text.trim());
     let mut end = text.len().min(MAX_EVENT_TEXT_BYTES);
@@ -320,7 +325,7 @@ fn sanitize_client_text(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// Checks names before any of them is remembered.
+/// Checks the number and length of names before any of them is stored.
 fn check_name_limits<'a>(
     names: impl ExactSizeIterator<Item = &'a String>,
 ) -> Result<(), InvalidXdsRequest> {

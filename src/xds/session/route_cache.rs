@@ -1,4 +1,5 @@
-//! What a stream was told of the services that it follows, and the resources made of that.
+//! Caches the routes of the services that an xDS stream follows, and the resources built from those
+//! routes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,33 +11,33 @@ use crate::client::XdsClient;
 use crate::names::{ResourceKind, ResourceName, RouteSide};
 use crate::resources::{Resource, UnroutableInstance, endpoints, static_resource_for_partition};
 
-/// What can be said of a resource.
+/// The current state of a resource, as far as this coordinator knows.
 #[derive(Clone, Debug)]
 pub(super) enum ResourceState {
-    /// Nothing yet.
+    /// The resource's content is not known yet.
     Waiting,
-    /// There is none.
+    /// The resource does not exist.
     Absent,
-    /// It is this one.
+    /// The resource currently has this content.
     Is(Arc<Resource>),
-    /// It was this one, and this node cannot say whether it still is. A client that was told of it
-    /// keeps it. A client that was not is told nothing.
+    /// The last known content, which this coordinator can no longer confirm. A client that already
+    /// has it keeps it, and other clients are sent nothing.
     Was(Arc<Resource>),
 }
 
-/// What a word about a service changed.
+/// The effect of a route update on a service's existence.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServiceChange {
-    /// Whether it came or went, or is known for the first time.
+    /// True if the service appeared or disappeared, or if this is its first update.
     pub existence_changed: bool,
-    /// Whether it is not there.
+    /// True if the service does not exist.
     pub gone: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RouteCache {
     services: BTreeMap<ServiceName, ServiceEntry>,
-    /// Changes of the left-out instances that the session has not taken yet.
+    /// Changes to the lists of omitted instances that the session has not collected yet.
     left_out: Vec<(ResourceName, Vec<UnroutableInstance>)>,
 }
 
@@ -50,9 +51,10 @@ enum ServiceEntry {
 #[derive(Debug)]
 struct CachedService {
     routes: Arc<Routes>,
-    /// The write route is the one of before, because this node cannot prove it any more.
+    /// True if the write route is carried over from earlier routes, because this coordinator can no
+    /// longer confirm it.
     is_write_unconfirmed: bool,
-    /// Made when first asked for.
+    /// Resources built from the routes on first use.
     resources: BTreeMap<(ResourceKind, RouteSide), Option<Arc<Resource>>>,
     left_out: BTreeMap<RouteSide, Vec<UnroutableInstance>>,
 }
@@ -74,12 +76,12 @@ impl RouteCache {
         self.services.remove(service);
     }
 
-    /// The left-out instances of what was made since the last call, where they changed.
+    /// Returns the lists of omitted instances that have changed since the last call.
     pub fn take_left_out(&mut self) -> Vec<(ResourceName, Vec<UnroutableInstance>)> {
         std::mem::take(&mut self.left_out)
     }
 
-    /// Takes in news; `None`: the service is not followed.
+    /// Stores new routes for `service`. Returns `None` if the stream does not follow that service.
     pub fn put(
         &mut self,
         service: &ServiceName,
@@ -111,7 +113,7 @@ impl RouteCache {
         Some(ServiceChange { existence_changed, gone })
     }
 
-    /// What `name` is now.
+    /// Returns the current state of the resource `name`, and builds the resource if necessary.
     pub fn content(&mut self, kind: ResourceKind, name: &str, client: &XdsClient) -> ResourceState {
         let Some(name) = ResourceName::parse(name) else { return ResourceState::Absent };
         match self.services.get_mut(&name.service) {
@@ -144,9 +146,9 @@ impl CachedService {
         self.resources.retain(|(kind, _), _| *kind != ResourceKind::Endpoints);
     }
 
-    /// The routes to go on with while `now` cannot say which instance takes writes, and the policy
-    /// lets the primary serve on. They have the write route of before, but not that of an older
-    /// epoch: that one is certainly over, whichever instance follows.
+    /// Returns the routes to keep serving if `now` cannot confirm the primary but the policy allows
+    /// failsafe mode, and otherwise `None`. The previous write route is kept only if the epoch is
+    /// unchanged, because the primary of an older epoch has certainly lost its role.
     fn failsafe_routes(&self, now: &Routes) -> Option<Routes> {
         if !matches!(
             now.write,

@@ -1,4 +1,5 @@
-//! The state-of-the-world form: each request names all that the client wants of a kind.
+//! The state-of-the-world variant of xDS, in which each request lists all the resources of one type
+//! that the client subscribes to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use crate::client::{ClientKind, XdsClient};
 use crate::names::ResourceKind;
 use crate::resources::{Resource, placeholder_listener, version_of};
 
-/// A stream of `StreamAggregatedResources`.
+/// The session of a `StreamAggregatedResources` stream.
 pub type SotwSession = XdsSession<StateOfTheWorld>;
 
-/// See [`Sotw`].
+/// Marker type for the state-of-the-world variant of xDS.
 #[derive(Debug)]
 pub enum StateOfTheWorld {}
 
@@ -47,8 +48,8 @@ impl XdsVariant for StateOfTheWorld {
         check_name_limits(ask.resource_names.iter())?;
         feed.is_legacy_wildcard &= ask.resource_names.is_empty();
         if turn == NonceStatus::Stale {
-            // The client has not answered the last response yet. That answer will name everything
-            // that it wants.
+            // Ignore a stale request, because the client's reply to the latest response will list
+            // its full subscription.
             return Ok(());
         }
         let mut names: BTreeSet<String> = ask.resource_names.into_iter().collect();
@@ -84,7 +85,8 @@ impl XdsVariant for StateOfTheWorld {
     }
 }
 
-/// Everything that the client subscribes to, if any of it changed.
+/// Builds a response with all subscribed resources. Returns `None` if no response is due, or if a
+/// resource is not known yet.
 fn full_response(
     stream: &mut XdsStreamState,
     kind: ResourceKind,
@@ -94,7 +96,7 @@ fn full_response(
     let stands_in = kind == ResourceKind::Listener && stream.client.kind == ClientKind::Grpc;
     for name in names {
         let word = match stream.route_cache.content(kind, &name, &stream.client) {
-            // A client would delete this resource if the answer left it out.
+            // Wait, because the client would delete this resource if the response omitted it.
             ResourceState::Waiting => return None,
             ResourceState::Absent if stands_in => {
                 let closed = placeholder_listener(&name);
@@ -109,8 +111,8 @@ fn full_response(
                 word
             }
         };
-        // A client does not notice that a resource is left out if it never had it, so an error says
-        // so.
+        // Report an explicit error, because a client does not notice the omission of a resource
+        // that it never had.
         if word == SentState::Absent && stream.subscription_mut(kind).explicit_names.contains(&name)
         {
             errors.push(not_found(name.clone()));
@@ -131,7 +133,8 @@ fn full_response(
     Some(respond(stream, kind, &resources, errors))
 }
 
-/// The resources that changed. Only an error can say that a resource does not exist.
+/// Builds a response with only the changed resources, or returns `None` if there are none. A
+/// resource that does not exist is reported as an error.
 fn partial_response(
     stream: &mut XdsStreamState,
     kind: ResourceKind,

@@ -1,4 +1,5 @@
-//! What a client wants of one kind, what it was told, and what it has not answered yet.
+//! Tracks one resource type on one xDS stream: what the client subscribes to, what it was sent, and
+//! which responses it has not acknowledged yet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,27 +13,27 @@ use crate::names::{ResourceKind, ResourceName, RouteSide};
 use crate::resources::Resource;
 use crate::tuning::MAX_IN_FLIGHT;
 
-/// What was last said of a resource.
+/// The state of a resource as last sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SentState {
-    /// It has this version.
+    /// The client was sent this version.
     Version(String),
-    /// There is none.
+    /// The client was notified that the resource does not exist.
     Absent,
 }
 
-/// What the nonce of a request says of it.
+/// How the nonce of a request relates to the responses sent so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NonceStatus {
-    /// The first of its kind on the stream.
+    /// This is the first request for its resource type on the stream.
     First,
-    /// It answers the last response, or was sent before any.
+    /// The request has the nonce of the latest response, or no nonce.
     Current,
-    /// It answers an older response: the client had not seen the last one.
+    /// The request refers to an older response, so the client had not yet seen the latest one.
     Stale,
 }
 
-/// An answer that the client has not answered.
+/// A response that the client has neither accepted nor rejected yet.
 #[derive(Debug)]
 struct InFlightResponse {
     nonce: String,
@@ -40,25 +41,27 @@ struct InFlightResponse {
     routes: Vec<AppliedRoutes>,
 }
 
-/// The state of one kind on one stream.
+/// A client's subscription to one resource type on one stream.
 #[derive(Debug)]
 pub struct Subscription {
     pub(super) kind: ResourceKind,
-    /// The names that the client asked for.
+    /// Resource names that the client subscribed to explicitly.
     pub(super) explicit_names: BTreeSet<String>,
-    /// The client asked for everything that its metadata lists.
+    /// True if the client has a wildcard subscription, which covers every resource listed in its
+    /// metadata.
     pub(super) wildcard: bool,
-    /// No request has named anything yet: the old way of asking for all.
+    /// True while no request has named a resource, which is the legacy form of a wildcard
+    /// subscription.
     pub(super) is_legacy_wildcard: bool,
-    /// What was last said of each resource that the client wants.
+    /// The last state sent for each subscribed resource.
     pub(super) last_sent: BTreeMap<String, SentState>,
-    /// Resources that may differ from what was said.
+    /// Resources that may have changed since they were last sent.
     pub(super) dirty: BTreeSet<String>,
     /// Resources to send even if they did not change.
     pub(super) forced: BTreeSet<String>,
-    /// An answer is due even if there is nothing in it.
+    /// True if a response must be sent even if it is empty.
     pub(super) must_respond: bool,
-    /// The subscription changed.
+    /// True if the subscription has changed since the followed services were last updated.
     pub(super) resubscribed: bool,
     has_seen_request: bool,
     in_flight: VecDeque<InFlightResponse>,
@@ -85,19 +88,21 @@ impl Subscription {
         }
     }
 
-    /// A request with `nonce` arrived. An answer to an older response still says what was applied.
+    /// Processes the nonce of a request, and returns an ACK or NACK event if it matches an
+    /// outstanding response, even an older one.
     pub(super) fn handle_nonce(
         &mut self,
         nonce: &str,
         error: Option<&Status>,
     ) -> (NonceStatus, Option<StreamEvent>) {
         let first = !std::mem::replace(&mut self.has_seen_request, true);
-        // On a new stream the nonces of the old one mean nothing.
+        // Ignore the nonce of a first request, because it can only come from a previous stream.
         if first {
             return (NonceStatus::First, None);
         }
         let at = self.in_flight.iter().position(|flight| flight.nonce == nonce);
-        // A client answers in order, so it will never answer a response that it passed over.
+        // A client acknowledges responses in order, so the responses that it skipped can be
+        // dropped.
         let flight = at.and_then(|at| self.in_flight.drain(..=at).next_back());
         let note = flight.map(|flight| self.record_ack_or_nack(flight, error));
         let current = nonce.is_empty() || nonce == self.last_nonce;
@@ -128,7 +133,7 @@ impl Subscription {
         }
     }
 
-    /// A response with these resources is on its way.
+    /// Records that a response with these resources has been sent and awaits an ACK.
     pub(super) fn record_response(
         &mut self,
         nonce: &str,
@@ -150,17 +155,17 @@ impl Subscription {
         self.last_nonce = nonce.to_owned();
     }
 
-    /// Whether the client has yet to answer a response.
+    /// True if a response is still unacknowledged.
     pub(super) fn is_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
-    /// Whether the client wants to be told of `name`.
+    /// True if the client subscribes to `name`, explicitly or by wildcard.
     pub(super) fn covers(&self, name: &str, client: &XdsClient) -> bool {
         self.explicit_names.contains(name) || self.wildcard && has_listen_address(client, name)
     }
 
-    /// All that the client wants to be told of.
+    /// Returns the names of all subscribed resources, including those covered by a wildcard.
     pub(super) fn subscribed_names(&self, client: &XdsClient) -> BTreeSet<String> {
         let mut names = self.explicit_names.clone();
         if self.wildcard {
@@ -169,7 +174,7 @@ impl Subscription {
         names
     }
 
-    /// The services of everything that the client wants.
+    /// Returns the services that the subscribed resources belong to.
     pub(super) fn services(&self, client: &XdsClient) -> Vec<ServiceName> {
         let named =
             self.explicit_names.iter().filter_map(|name| Some(ResourceName::parse(name)?.service));
@@ -177,7 +182,7 @@ impl Subscription {
         named.chain(listed.filter(|_| self.wildcard)).collect()
     }
 
-    /// There is news of a service.
+    /// Marks the subscribed resources of `service` as possibly changed.
     pub(super) fn mark_dirty(&mut self, service: &ServiceName, client: &XdsClient) {
         for side in RouteSide::ALL {
             let name = ResourceName { service: service.clone(), side }.to_string();
@@ -187,7 +192,7 @@ impl Subscription {
         }
     }
 
-    /// Begins or ends the subscription to everything.
+    /// Starts or ends the wildcard subscription.
     pub(super) fn set_wildcard(&mut self, wildcard: bool, client: &XdsClient) {
         if wildcard == self.wildcard {
             return;
@@ -202,7 +207,7 @@ impl Subscription {
         }
     }
 
-    /// Forgets what was said of names that the client does not want any more.
+    /// Drops all state about resources that the client no longer subscribes to.
     pub(super) fn forget_unsubscribed(&mut self, client: &XdsClient) {
         let Self { explicit_names, wildcard, .. } = self;
         let covers = |name: &String| {
@@ -213,7 +218,8 @@ impl Subscription {
         self.forced.retain(covers);
     }
 
-    /// The names that may be due, each once.
+    /// Removes and returns the names that may need to be sent, each with a flag that is true if it
+    /// must be sent even when unchanged.
     pub(super) fn take_candidates(&mut self) -> Vec<(String, bool)> {
         let forced = std::mem::take(&mut self.forced);
         let touched = std::mem::take(&mut self.dirty);
@@ -221,7 +227,7 @@ impl Subscription {
         all.map(|name| (name.clone(), forced.contains(name))).collect()
     }
 
-    /// Whether there may be anything due.
+    /// True if nothing needs to be sent.
     pub(super) fn is_up_to_date(&self) -> bool {
         !self.must_respond && self.dirty.is_empty() && self.forced.is_empty()
     }

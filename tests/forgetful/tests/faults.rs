@@ -1,4 +1,5 @@
-//! Each switch does what it says, and its counter shows that.
+//! Tests that each fault switch of the simulated disk has its documented effect and updates its
+//! counter.
 
 use std::fs::{self, File};
 use std::io::Write as _;

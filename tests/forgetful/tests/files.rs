@@ -1,4 +1,5 @@
-//! The disk behaves as the file system that a database and its agent expect.
+//! Tests that the simulated disk has the ordinary file system behaviour that a database and its
+//! agent rely on.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};

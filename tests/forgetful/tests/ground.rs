@@ -1,4 +1,5 @@
-//! What the tests share: fresh mounts, synced files, and waiting for a condition.
+//! Shared helpers for the file system tests: they create fresh mounts, write synced files and wait
+//! for conditions.
 
 use std::fs::File;
 use std::io::{self, Write as _};

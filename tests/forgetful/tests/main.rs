@@ -1,4 +1,4 @@
-//! Tests of the file system through the kernel, each on a mount of its own.
+//! Tests the simulated file system through the kernel. Each test has its own mount.
 
 #![allow(clippy::unwrap_used)]
 

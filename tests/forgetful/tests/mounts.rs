@@ -1,4 +1,5 @@
-//! A disk is filled from a directory, mounted over it, and unmounted whatever its users do.
+//! Tests filling a simulated disk from a directory, mounting it over that directory, and unmounting
+//! it while it is still in use.
 
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
-//! An administrator set up a PostgreSQL without Regent. It has a standby, its own settings and a
-//! client that writes. The test makes it a service of Regent.
+//! Tests adopting a PostgreSQL cluster that was set up without Regent. The cluster has a standby,
+//! custom settings and a client that is writing.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

@@ -1,4 +1,5 @@
-//! The agent is killed and PostgreSQL lives: the fencer keeps it for as long as the right lasts.
+//! Tests killing the agent while PostgreSQL keeps running. The fencer lets PostgreSQL run only for
+//! as long as its permission to accept writes is valid.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! A failover that could lose more than its service allows: people are asked, and their word counts.
+//! Tests failovers that could lose more data than the service's policy allows. Regent must request
+//! approval and respect the approvers' decision.
 
 use std::time::{Duration, Instant};
 

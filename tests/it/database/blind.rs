@@ -1,4 +1,5 @@
-//! All coordinators are gone at once: what the primary may go on doing is a matter of its mode.
+//! Tests the simultaneous loss of all coordinators. Whether the primary may keep accepting writes
+//! depends on its mode (quorum or lease).
 
 use std::time::{Duration, Instant};
 

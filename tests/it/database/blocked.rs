@@ -1,5 +1,5 @@
-//! The primary lives, but something makes its commits or its agent wait. It stays the primary, and
-//! every place that shows its condition names the cause.
+//! Tests a primary that is alive while its commits or its agent are blocked. It must remain the
+//! primary, and every status output must show the cause.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Links are cut: a switch drops the packets and tells no machine. The end of a real host or of a
-//! real cable is as silent. Needs root, `ip` and `nft`.
+//! Tests network partitions in which a virtual switch silently drops packets, as happens when a
+//! real host or cable fails. Needs root, `ip` and `nft`.
 
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,5 @@
-//! A lab whose superuser can log in, and what an administrator does there.
+//! A test cluster that allows superuser logins, with helpers to run SQL and commands as a DBA
+//! would.
 
 use std::process::Command;
 

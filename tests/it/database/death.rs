@@ -1,4 +1,5 @@
-//! The primary's processes end: PostgreSQL alone, its whole host, its host and the leader at once.
+//! Tests failover after killing the primary's PostgreSQL, its whole host, or its host and the Raft
+//! leader at the same time.
 
 use std::time::{Duration, Instant};
 

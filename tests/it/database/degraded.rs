@@ -1,4 +1,5 @@
-//! `on_too_few_sync = "degrade"`: both standbys are gone, and writes go on without protection.
+//! Tests `on_too_few_sync = "degrade"`: when both standbys are down, writes continue without
+//! synchronous replication.
 
 use regent_core::spec::{ReplicationMode, TooFewSync};
 

@@ -1,5 +1,5 @@
-//! Failovers that wait for approval by policy, drills that lose a zone or a region, and drills that run by
-//! themselves.
+//! Tests failovers for which the policy requires approval, drills that simulate the loss of a zone
+//! or region, and scheduled drills.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,5 +1,5 @@
-//! DNS from the nodes, asked with `dig` as people would: through a switchover, under garbage, and at
-//! a node that is alone.
+//! Queries the coordinators' DNS server with `dig` during a switchover, while it receives malformed
+//! packets, and when only one coordinator is left.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};

@@ -1,4 +1,5 @@
-//! `regent doctor` finds what is planted in a real lab.
+//! Tests that `regent doctor` finds problems that were deliberately introduced into a real test
+//! cluster.
 
 use std::fs;
 use std::process::{Command, Output};

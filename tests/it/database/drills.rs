@@ -1,4 +1,5 @@
-//! Drills, freezes and forecasts, as cron and people use them.
+//! Tests failover drills, freeze windows and forecasts, invoked as cron jobs and operators would
+//! invoke them.
 
 use std::process::{Child, Command, Stdio};
 

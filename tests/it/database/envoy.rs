@@ -1,5 +1,5 @@
-//! Envoy in front of the databases, as `routes export` has it started: it gets everything from the
-//! nodes, over xDS.
+//! Tests Envoy in front of the databases. Envoy starts with the bootstrap from `routes export`, and
+//! receives all other configuration from the coordinators over xDS.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

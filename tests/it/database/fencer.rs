@@ -1,4 +1,5 @@
-//! The fencer ends or stops where it is: PostgreSQL goes with it, and no row that was promised is lost.
+//! Tests a fencer that is killed or frozen. PostgreSQL must die with it, and no acknowledged row
+//! may be lost.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! The instance with the most WAL may be one that is never promoted: the next primary fetches from it.
+//! Tests a failover in which the instance with the most WAL may never be promoted, so the next
+//! primary must first fetch that WAL from it.
 
 use std::time::Instant;
 

@@ -1,4 +1,5 @@
-//! A service follows two servers that Regent does not manage, and takes over from them (docs/follow.md).
+//! Tests a service that replicates from two external servers, which Regent does not manage, and
+//! then takes over from them (docs/follow.md).
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! PostgreSQL stops where it is: connections stay open and nothing is answered.
+//! Tests failover from a frozen PostgreSQL primary, whose connections stay open but receive no
+//! responses.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! A person starts the old primary's data directory by hand: it must not take a write.
+//! Tests that an old primary accepts no writes when someone starts PostgreSQL manually on its data
+//! directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

@@ -1,4 +1,4 @@
-//! An operator asks for another primary while an application writes.
+//! Tests switchovers that an operator requests while an application is writing.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! A database that works is left alone, and one that would refuse the application is passed over.
+//! Tests health checks. A working primary must not be failed over, and a standby that would refuse
+//! the application must not be promoted.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};

@@ -1,7 +1,6 @@
-//! A region that is cut off while its clients write on: its hold ends, and time alone proves that. Needs
-//! root.
-//!
-//! `REGENT_CUTS` repeats the cut so often, twice by default. Every second cut restarts the primary's agent.
+//! Tests a partitioned region whose clients keep writing: failsafe mode ends at its time limit, so
+//! elapsed time alone proves that the primary is fenced. `REGENT_CUTS` sets the number of
+//! partitions (2 by default), and every second one restarts the primary's agent. Needs root.
 
 use std::time::{Duration, Instant};
 

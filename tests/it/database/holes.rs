@@ -1,6 +1,7 @@
-//! Commits whose wait is cut short, or does not end (docs/postgres-replication.md, "Commits that bypass
-//! synchronous replication"). A client that reads its warnings is promised nothing. What is seen of such
-//! rows later is kept from then on.
+//! Tests commits whose wait for the standbys is interrupted or never ends
+//! (docs/postgres-replication.md, "Commits that bypass synchronous replication"). A client that
+//! checks warnings does not treat such a commit as acknowledged. Once such a row has been seen
+//! later, it must never be lost.
 
 use std::time::{Duration, Instant};
 

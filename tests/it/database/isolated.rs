@@ -1,5 +1,6 @@
-//! The links between a primary and its standbys are cut, without root: the instances reach each other through
-//! relays, and a relay can go silent. Clients and nodes still reach the old primary.
+//! Tests a network partition between a primary and its standbys without needing root. The instances
+//! connect to each other through TCP relays that can stop forwarding. Clients and coordinators can
+//! still reach the old primary.
 
 use std::io;
 use std::time::Instant;

@@ -1,5 +1,6 @@
-//! Agent, fencer and first process of the primary are frozen, and its backends run on and acknowledge. In
-//! lease mode nothing but the deadline that the kernel holds ends them in time.
+//! Tests a primary whose agent, fencer and postmaster are frozen while its backends keep
+//! acknowledging commits. In lease mode, only the deadline enforced by the kernel kills those
+//! backends in time.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! All instances are quarantined although their data is whole, and an operator brings them back.
+//! Tests how an operator recovers a service whose instances are all quarantined although their data
+//! is intact.
 
 use std::fs;
 use std::time::Instant;

@@ -1,5 +1,5 @@
-//! Clients that know all hosts and no router: one instance that must not be read, or is far behind, is never
-//! in their way.
+//! Tests clients that list all hosts in their connection string instead of using a router. An
+//! instance that must not serve reads, or that lags far behind, must never block such clients.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The application of a test: it writes a row each 5 ms, and knows which ones it was promised.
+//! The test application, which inserts a row every 5 ms and records which rows were acknowledged.
 
 use std::time::{Duration, Instant};
 

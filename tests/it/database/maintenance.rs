@@ -1,5 +1,5 @@
-//! Work on the primary's agent or on the coordinators, each time for longer than a lease. PostgreSQL must
-//! keep running in its epoch.
+//! Tests maintenance on the primary's agent or on the coordinators that lasts longer than a lease.
+//! PostgreSQL must keep running in the same epoch.
 
 use std::time::Instant;
 

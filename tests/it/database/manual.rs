@@ -1,7 +1,6 @@
-//! The commands in the manual work, and print the output that the pages show.
-//!
-//! `tests/manual/run_page.py` runs the marked steps of one page. Each test here supplies the programs
-//! that its page needs.
+//! Tests that the commands in the manual work and print the output that the manual shows.
+//! `tests/manual/run_page.py` runs the marked steps of one page, and each test here supplies the
+//! programs that its page needs.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,34 +1,37 @@
-//! The end-to-end tests with real PostgreSQL. Each test has a lab with databases, causes faults by
-//! pid, and runs an application that writes all the while and knows what it was promised.
+//! End-to-end tests with real PostgreSQL. Each test starts a lab (a local cluster with databases),
+//! injects faults by process id, and runs an application that writes continuously and records which
+//! commits were acknowledged.
 //!
-//! - [`rig`]: the lab of one test. [`load`]: its application. [`hand`]: what people do by hand.
-//!   [`timeouts`]: short or relaxed. [`pulse`]: how long the machine stood still. [`dba`]: a superuser's
-//!   login.
-//! - [`health`]: slow logins, a service's own check, and a host that shuts down.
-//! - [`death`]: processes end, also several at once. [`freeze`]: processes are frozen. [`handover`]: an
-//!   operator asks for a switchover. [`blind`]: the coordinators are gone. [`alone`]: the agent is gone.
-//! - [`blocked`]: the primary lives, and its commits or its agent wait. [`stalled`]: the disk of
-//!   the primary stands still.
-//! - [`cut`]: packets are dropped, on a network of the lab's own. [`isolated`]: a cut that needs no root.
-//! - [`proxy`]: HAProxy stands between. [`pgbouncer`]: PgBouncer, which holds its clients. [`dns`]:
-//!   clients find the primary by name.
-//! - [`degraded`]: no standby is left. [`regions`]: an ocean lies between the instances.
-//!   [`ocean`]: how long writes stop there, with five nodes and five instances.
-//! - [`sites`]: two services write one database.
-//! - [`cutover`]: restores and upgrades of the whole service.
-//! - [`drills`]: rehearsals, freezes and forecasts. [`disasters`]: failovers that ask, and lost areas.
-//! - [`witnesses`]: a hold in lease mode. [`rpo`]: commits wait for the other region.
-//! - [`recovered`]: a hold outlasts a recovery of the coordinators.
-//! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
-//! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
-//! - [`fencer`]: the fencer ends or stops. [`rebuilt`]: a directory of no use is copied anew.
-//! - [`tamper`]: commits wait for less than they should. [`holes`]: the wait of a commit is cut short.
-//! - [`recovery`]: no server is killed while waiting would do. [`slots`]: WAL for an absent standby.
-//! - [`scarce`]: no file is left. [`settings`]: configuration that would do harm in the next failover.
-//! - [`adopt`]: what was there before Regent. [`release`]: what is there after Regent. [`reads`]:
-//!   clients of standbys. [`lists`]: clients that know all hosts.
-//! - [`pod`]: an init at every start, and a volume from a snapshot. [`neighbours`]: a second
-//!   service on a host.
+//! - Fixtures: [`rig`] (the lab of one test), [`load`] (its application), [`timeouts`] (short or
+//!   relaxed), [`pulse`] (measures stalls of the test machine), [`dba`] (a superuser login).
+//! - Health: [`health`] (slow logins, custom checks, host shutdown), [`blocked`] (commits or the
+//!   agent wait on a live primary), [`stalled`] (the primary's disk stalls), [`scarce`] (no file
+//!   descriptors are left).
+//! - Process failures: [`death`] (one or several processes are killed), [`freeze`] (processes are
+//!   frozen), [`blind`] (the coordinators are down), [`alone`] (the agent is down), [`fencer`] (the
+//!   fencer dies or stalls), [`kernel`] (only the kernel can still kill the primary).
+//! - Network partitions: [`cut`] (packets are dropped on the lab's private network), [`isolated`]
+//!   (a partition that needs no root).
+//! - Operator actions: [`handover`] (switchovers), [`hand`] (manual starts), [`asks`] (data loss
+//!   that needs approval), [`cutover`] (restores and upgrades of a whole service), [`drills`]
+//!   (drills, freeze windows and forecasts), [`disasters`] (failovers that need approval, and lost
+//!   zones or regions).
+//! - Routing: [`proxy`] (HAProxy), [`pgbouncer`] (PgBouncer, which makes its clients wait), [`dns`]
+//!   (finding the primary by name), [`reads`] (clients of standbys), [`lists`] (clients that list
+//!   all hosts).
+//! - Regions: [`regions`] (instances in distant regions), [`ocean`] (write downtime there, with
+//!   five coordinators and five instances), [`rpo`] (commits wait for the other region), [`sites`]
+//!   (two services write one database).
+//! - Failsafe mode: [`witnesses`] (in lease mode), [`recovered`] (across a recovery of the
+//!   coordinators).
+//! - Durability: [`degraded`] (no standby is left), [`tamper`] (settings weaken synchronous
+//!   commit), [`holes`] (a commit's wait is interrupted).
+//! - Recovery: [`recovery`] (no server is killed when waiting suffices), [`rebuilt`] (an unusable
+//!   data directory is cloned again), [`slots`] (WAL is retained for an absent standby).
+//! - Deployment: [`settings`] (configuration that would harm the next failover), [`strange`]
+//!   (agents that must be refused), [`adopt`] (adopting an existing cluster), [`release`] (leaving
+//!   Regent), [`pod`] (an init at every start, and a volume from a snapshot), [`neighbours`] (a
+//!   second service on a host).
 
 mod adopt;
 mod alone;

@@ -1,4 +1,5 @@
-//! A second service on the host of a first one, from a copy of that agent's file.
+//! Tests that a second service on the same host, configured from a copy of the first agent's
+//! configuration file, does not disturb the first service.
 
 use std::fs;
 use std::process::Command;

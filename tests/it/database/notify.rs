@@ -1,4 +1,5 @@
-//! Notifications about real failovers, to receivers that fail and to a real Alertmanager.
+//! Tests the delivery of notifications about real failovers, both to unreliable receivers and to a
+//! real Alertmanager.
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::Stdio;

@@ -1,7 +1,6 @@
-//! How long writes stop in the layout of docs/regions.md: five nodes in three regions, three instances in
-//! `eu` and two in `us`. Needs root.
-//!
-//! The tests print their figures. Their bounds hold for a debug build on a busy machine.
+//! Measures write downtime in the layout of docs/regions.md: five coordinators in three regions,
+//! three instances in `eu` and two in `us`. The tests print their measurements, and their limits
+//! allow for a debug build on a busy machine. Needs root.
 
 use std::time::{Duration, Instant};
 

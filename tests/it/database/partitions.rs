@@ -1,4 +1,4 @@
-//! `regent partitions check` and psql, as docs/partitions.md has them.
+//! Tests `regent partitions check` together with psql, as described in docs/partitions.md.
 
 use std::process::Command;
 

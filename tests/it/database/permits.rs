@@ -1,4 +1,5 @@
-//! Restarts beside a lasting fault: the stop check keeps writes going (protocol.md V).
+//! Tests restarts while another fault persists. The check that precedes each voluntary stop must
+//! keep the service writable (protocol.md, section V).
 
 use std::fs;
 use std::process::Output;

@@ -1,5 +1,6 @@
-//! PgBouncer as `routes export` prints it, and `pgbouncer-sync` beside it. A planned change only
-//! delays its clients. An unplanned change is an error for those that are in a transaction.
+//! Tests PgBouncer with the configuration from `routes export` and with `pgbouncer-sync` running
+//! next to it. A switchover only delays clients, while a failover returns an error to clients that
+//! are in a transaction.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

@@ -1,4 +1,5 @@
-//! What a pod does to an instance: an init before every start, and a volume from a snapshot.
+//! Tests two things that happen to an instance in a Kubernetes pod: initialization runs before
+//! every start, and a volume may be restored from a snapshot.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

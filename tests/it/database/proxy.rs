@@ -1,4 +1,5 @@
-//! HAProxy in front of the databases, as a lab has it: the application knows the write port alone.
+//! Tests the lab's HAProxy in front of the databases. The application connects only to HAProxy's
+//! write port.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! How long the machine itself stood still during a test. Without this, a deadline that Regent
-//! missed looks like one that could not be kept.
+//! Measures how long the test machine itself stalled during a test. This distinguishes a deadline
+//! that Regent missed from one that the machine made impossible to meet.
 
 use std::fs::File;
 use std::io::Write as _;

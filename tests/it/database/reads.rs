@@ -1,4 +1,5 @@
-//! Clients read on standbys. A client that is in when its standby is promoted does not become a writer.
+//! Tests clients that read from standbys. A client that is connected when its standby is promoted
+//! must not become able to write.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

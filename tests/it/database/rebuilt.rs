@@ -1,4 +1,4 @@
-//! A standby whose data directory is of no use any more comes back by itself, as a new copy.
+//! Tests that a standby with an unusable data directory is automatically cloned again.
 
 use std::os::unix::fs::PermissionsExt;
 

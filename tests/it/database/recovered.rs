@@ -1,4 +1,5 @@
-//! The coordinators of a lease-mode service are recovered, and its primary does not report to them.
+//! Tests recovering the coordinators of a lease-mode service whose primary does not report to the
+//! recovered coordinators.
 
 use std::process::Command;
 use std::time::Instant;

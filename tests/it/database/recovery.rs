@@ -1,4 +1,5 @@
-//! A kill costs a crash recovery. Regent neither causes nor restarts one while waiting would do.
+//! Tests that Regent does not kill a server when waiting would be enough, because a kill causes a
+//! crash recovery or restarts one that is in progress.
 
 use std::fs;
 use std::process::Command;

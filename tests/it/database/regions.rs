@@ -1,4 +1,5 @@
-//! One service over two regions that are 40 ms apart: three instances in `eu`, one in `us`. Needs root.
+//! Tests a service that spans two regions 40 ms apart, with three instances in `eu` and one in
+//! `us`. Needs root.
 
 use std::time::{Duration, Instant};
 

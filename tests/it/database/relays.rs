@@ -1,4 +1,5 @@
-//! Three standbys in another region, which get the WAL through one of them. Needs root.
+//! Tests cascading replication, in which three standbys in a remote region receive their WAL
+//! through one of the three. Needs root.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Regent lets go of a service: its instances go on as ordinary PostgreSQL, with one primary.
+//! Tests releasing a service from Regent's management. Its instances must continue as ordinary
+//! PostgreSQL servers with one primary.
 
 use std::process::Command;
 

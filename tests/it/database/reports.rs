@@ -1,4 +1,5 @@
-//! `regent report` says of a real failover what a real client saw.
+//! Tests that the downtime shown by `regent report` for a real failover matches what a client
+//! observed.
 
 use std::time::Instant;
 

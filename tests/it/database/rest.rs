@@ -1,4 +1,5 @@
-//! What resting agents cost their primary, by PostgreSQL's own count, and what they still notice.
+//! Tests idle polling: how much load idle agents put on the primary according to PostgreSQL's
+//! statistics, and which faults they still detect.
 
 use std::time::{Duration, Instant};
 

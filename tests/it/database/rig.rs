@@ -1,4 +1,5 @@
-//! A lab with databases for one test; ended with everything of it when dropped, also on a panic.
+//! The fixture that runs a lab (a local cluster with databases) for one test. Dropping it stops all
+//! its processes, even after a panic.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Routes as routers see them, with real databases: followed at each node, and exported.
+//! Tests the routes that routers receive for real databases, both by watching each coordinator and
+//! through exported configurations.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};

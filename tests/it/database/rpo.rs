@@ -1,6 +1,6 @@
-//! A hard RPO over two regions: commits wait before the other region is too far behind. Needs root.
-//!
-//! `REGENT_ROUNDS` is the number of lost regions, 4 by default, and of the pairs of throughputs.
+//! Tests a hard RPO across two regions: commits must block before the remote region falls too far
+//! behind. `REGENT_ROUNDS` (4 by default) sets the number of region losses and of paired throughput
+//! measurements. Needs root.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Agents that can open no file, because others have taken all of them: they see nothing any more, and that
-//! is no reason to replace a primary that serves.
+//! Tests agents that have run out of file descriptors and can no longer observe their servers. This
+//! must not cause a failover from a working primary.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `regent selftest`, as its page in the manual has it.
+//! Tests `regent selftest` as the manual describes it.
 
 use std::process::{Command, Output};
 

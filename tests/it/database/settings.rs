@@ -1,5 +1,5 @@
-//! Configuration that would do harm in the next failover: settings raised on the primary alone, a typing
-//! error in the access rules, a certificate that ends soon.
+//! Tests configuration that could break the next failover: settings raised only on the primary, a
+//! typo in the access rules, and a certificate that expires soon.
 
 use std::fs;
 use std::io::Write as _;

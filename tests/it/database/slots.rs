@@ -1,5 +1,5 @@
-//! The primary keeps WAL for a standby that is away, also through a restart of its agent, and only as
-//! far as its disk allows.
+//! Tests that the primary retains WAL for an absent standby, even across an agent restart, but only
+//! while it has enough disk space.
 
 use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, start_agent};

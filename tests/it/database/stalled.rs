@@ -1,7 +1,6 @@
-//! The disk of the primary stalls: everything of its instance lies on it, the agent's notebook too.
-//!
-//! The disk is a file system of its own, frozen as a snapshot freezes it. A process that writes to
-//! it waits in the kernel, and no signal ends that process.
+//! Tests a stall of the disk that holds all the primary's files, including the agent state file.
+//! The disk is a separate file system, frozen as for a snapshot. A process that writes to it blocks
+//! in the kernel, where no signal can kill it.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

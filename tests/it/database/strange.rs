@@ -1,5 +1,6 @@
-//! Agents that must be refused: with a mistyped file, for an instance that is not declared, with
-//! another agent's certificate, with data of another cluster. The primary and its rows take no notice.
+//! Tests agents that must be refused because of a mistyped configuration file, an undeclared
+//! instance, another agent's certificate or another cluster's data. The primary and its rows must
+//! be unaffected.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

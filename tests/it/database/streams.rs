@@ -1,4 +1,5 @@
-//! Receivers of WAL that are no instances (protocol.md D18).
+//! Tests the replication stream identity rule (D18): a WAL receiver that is not an instance of the
+//! service must not acknowledge commits.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A changed setting lowers what commits wait for (docs/postgres-replication.md). Regent reports this, and
-//! puts the setting back if it is Regent's own.
+//! Tests settings changes that weaken synchronous commit (docs/postgres-replication.md). Regent
+//! must report each change, and revert it if Regent manages that setting.
 
 use std::process::Command;
 use std::time::Instant;

@@ -1,16 +1,19 @@
-//! The timeouts of a lab with databases: short ones by default, and relaxed ones beside other labs.
+//! Chooses the timeouts of a test cluster with databases: short by default, and relaxed when other
+//! test clusters run at the same time.
 //!
-//! `.config/nextest.toml` lists the timed labs, which assert a duration or depend on short timeouts. They
-//! run alone. nextest runs all other labs two at a time in its test group `relaxed`, and names that group
-//! in the environment. `cargo test` runs one lab at a time, so it always uses the short timeouts.
+//! `.config/nextest.toml` lists the timed tests, which assert a duration or depend on short
+//! timeouts, and therefore run alone. nextest runs all other tests two at a time in the test group
+//! `relaxed`, and passes the group's name in the environment. `cargo test` runs one cluster at a
+//! time, so it always uses the short timeouts.
 //!
-//! | | short | relaxed | what waits for it |
+//! | | short | relaxed | what the timeout delays |
 //! |---|---|---|---|
-//! | lease | 3 s | 10 s | a failover in lease mode, the expiry of a session, grants after a recovery |
-//! | silent host | 0.6 s | 3 s | each failover after the loss of a host |
-//! | Raft profile | `lan` | `wan` | each election of the coordinators |
+//! | lease | 3 s | 10 s | a failover in lease mode, a session expiry, promotions after a recovery |
+//! | unresponsive host | 0.6 s | 3 s | each failover after the loss of a host |
+//! | Raft profile | `lan` | `wan` | each Raft leader election |
 //!
-//! Agents rest only with the profile `lan`, so a lab about resting agents must be timed.
+//! Agents use idle polling only with the profile `lan`, so a test of idle polling must be listed as
+//! timed.
 
 use std::time::Duration;
 

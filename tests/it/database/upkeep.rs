@@ -1,4 +1,5 @@
-//! What a DBA does every week: change settings, restart, copy a standby anew, add and replace instances.
+//! Tests routine maintenance: changing settings, restarting, recloning a standby, and adding or
+//! replacing instances.
 
 use std::fs;
 use std::process::Output;

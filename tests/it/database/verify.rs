@@ -1,4 +1,5 @@
-//! `regent verify` on a primary and its standbys: it finds each planted difference, and none under writes.
+//! Tests `regent verify` on a primary and its standbys. It must find every injected difference, and
+//! report no false difference under concurrent writes.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,7 +1,6 @@
-//! A hold in lease mode: the primary goes on without the nodes, while its standbys flush its WAL.
-//!
-//! `REGENT_AWAY_SECONDS` is the time without nodes, 10 by default. `REGENT_ROUNDS` repeats each timed
-//! failover.
+//! Tests failsafe mode for a lease-mode service: the primary continues without the coordinators
+//! while its standbys flush its WAL. `REGENT_AWAY_SECONDS` sets how long the coordinators are down
+//! (10 by default), and `REGENT_ROUNDS` sets how often each timed failover is repeated.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,6 @@
-//! Load balancers far from the databases: each runs what `routes export` prints, in a network namespace
-//! of its own, 120 ms away and behind a line that loses packets, with 2,000 sessions.
+//! Tests load balancers that are far from the databases. Each runs the configuration from
+//! `routes export` with 2,000 sessions, in its own network namespace, 120 ms away over a link that
+//! loses packets.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

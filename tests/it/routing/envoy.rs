@@ -1,5 +1,6 @@
-//! A real Envoy in trouble. Regent shows what Envoy refuses, and everything else goes on. When its
-//! node is gone, Envoy connects to another one.
+//! Tests failure cases with a real Envoy. If Envoy rejects a resource, Regent must show the
+//! rejection while everything else keeps working. If Envoy's coordinator fails, Envoy must connect
+//! to another one.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

@@ -1,6 +1,7 @@
-//! From the entry that opens the routes, as the first node's log has it, to the first call or session of
-//! a client at the new primary, or to the last watch that knows. The instances are played, so that no
-//! database takes the processors meanwhile. `REGENT_FLIPS` sets the number of runs.
+//! Measures the time from the Raft entry that opens the routes (as logged by the first coordinator)
+//! until a client first reaches the new primary, or until the last watcher is notified. The
+//! instances are simulated so that no database competes for CPU. `REGENT_FLIPS` sets the number of
+//! runs.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};

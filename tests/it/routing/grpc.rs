@@ -1,4 +1,5 @@
-//! A real gRPC library as a client of xDS, started with the bootstrap that `routes export` prints.
+//! Tests a real gRPC library as an xDS client, started with the bootstrap that `routes export`
+//! prints.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};

@@ -1,4 +1,5 @@
-//! Strangers send arbitrary bytes to a port. Clients that are let in are served meanwhile.
+//! Tests that a coordinator keeps serving authorized clients while unauthenticated connections send
+//! arbitrary bytes to its port.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! What a played instance has beside its agent: a port that answers health checks, and one for clients.
+//! The two listeners that a simulated instance runs in addition to its agent: one for health checks
+//! and one for client sessions.
 
 use std::net::SocketAddr;
 

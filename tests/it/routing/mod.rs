@@ -1,4 +1,5 @@
-//! Routes and the clients that follow them: real nodes, real routers, and instances without a database.
+//! Tests routes and the clients that follow them, using real coordinators, real routers and
+//! simulated instances without a database.
 
 mod distance;
 mod envoy;

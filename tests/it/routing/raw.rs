@@ -1,4 +1,4 @@
-//! A stream of xDS as no library would open it, over a real node's port.
+//! Tests a real coordinator's xDS port with hand-built requests that no client library would send.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

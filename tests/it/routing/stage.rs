@@ -1,4 +1,5 @@
-//! A cluster of real nodes and a service whose instances are played: ended with the test.
+//! A test fixture with real coordinators and one service whose instances are simulated. It shuts
+//! down when the test ends.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -1,4 +1,5 @@
-//! Declared weights shift a share of the reads, through the real Envoy and the real HAProxy.
+//! Tests that a real Envoy and a real HAProxy distribute read sessions according to the declared
+//! weights.
 
 use std::process::{Command, Stdio};
 

@@ -1,9 +1,8 @@
-//! protocol.md F1 and F6: process 1 of a container kills through its keeper.
-//!
-//! The init and the keeper talk over one ordered line. Each may stand still for any time, and the container
-//! may end at any moment. The program forks and exits as it likes. One program follows another, with or
-//! without a lease. The kernel is trusted: `kill(-1)` is one step, and the end of process 1 kills the
-//! namespace.
+//! Models the fencer deadline (F1) and verified process termination (F6) rules for a container's
+//! process 1, which kills processes through its supervisor. The two communicate over one ordered
+//! channel and either may stall indefinitely, the container may exit at any moment, and programs
+//! run one after another, with or without a lease, forking and exiting freely. The kernel is
+//! trusted: `kill(-1)` is atomic, and the exit of process 1 kills the whole namespace.
 
 use stateright::{Model, Property};
 

@@ -1,7 +1,8 @@
-//! protocol.md F1, F6 and F7: the fence of a container (docs/adr/0039-the-fencer-in-a-container.md).
-//!
-//! [`keeper`] is one run of a container, and [`succession`] is what a run proves about those before it. The
-//! second assumes what the first shows: a fencer writes its own receipt only when no process is left.
+//! Models fencing in a container (docs/adr/0039-the-fencer-in-a-container.md): the fencer deadline
+//! (F1), verified process termination (F6) and inherited fencer lock (F7) rules. [`keeper`] models
+//! one run of a container, and [`succession`] models what a run proves about earlier runs. The
+//! second model assumes what the first shows, namely that a fencer writes its own fence
+//! acknowledgement only when no process remains.
 
 pub mod keeper;
 pub mod succession;

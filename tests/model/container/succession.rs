@@ -1,12 +1,14 @@
-//! protocol.md F7: what a container's fencer proves about the fencers before it.
+//! Models the inherited fencer lock rule (F7), by which a container's fencer proves that earlier
+//! fencers on the same state directory have ended.
 //!
-//! Fencers follow each other on one state directory. Each may die between two writes, and its processes may
-//! outlive it for any time. The directory may appear as another file or in another boot: as a snapshot, or as
-//! a volume that was taken from its worker. The fencers that had it then go on with the original.
-//!
-//! The model assumes that no two boots write to one volume, and that the log lets an instance start a
-//! program only when it needs no proof about the earlier ones any more (D2). A snapshot proves nothing
-//! about a fencer that began after it was taken: the log quarantines such an image (B3).
+//! - A fencer may die between two writes, and its processes may outlive it indefinitely.
+//! - The directory may reappear as a different file or in a different boot, as with a snapshot or a
+//!   volume detached from its worker. The earlier fencers then continue with the original.
+//! - The model assumes that no two boots write to one volume, and that the state machine lets an
+//!   instance start a program only when it needs no further fencing proof (D2) about earlier
+//!   programs.
+//! - A snapshot proves nothing about a fencer that started after it was taken. The start counter
+//!   rule (B3) quarantines such an image.
 
 use stateright::{Model, Property};
 

@@ -1,4 +1,5 @@
-//! protocol.md C: a lease under clocks that drift and stand still, and two role changes in a row.
+//! Models a lease (protocol.md, section C) through two consecutive role changes, with clocks that
+//! drift and pause.
 //!
 //! ```text
 //! holder ──renewals (lost, doubled, late)──► log ──applied late──► proposer ──Expire──► log
@@ -6,15 +7,18 @@
 //!   └──acknowledgements (any order, late)─────┘ ──applied late──► router: believed
 //! ```
 //!
-//! Real time passes in ticks. A host's clock advances by 1, 2 or 3 units a tick: rho is a half, so that
-//! a drift shows within a handful of ticks; the formulas are those of the law. A clock may also stand
-//! still for up to the pause margin. No component reads real time. Every deadline is kept as the time
-//! that is left on the clock of its host. This also keeps the number of states finite without a horizon.
-//!
-//! Assumed: A1, and that the log is one sequence. The proposer stands for any node that leads, or
-//! thinks so: it may lag, its proposals may be frozen and committed later. The router stands for
-//! any node, agent or relay that names a holder. C5 and C6 are about leases that end too late, not
-//! too early, and C9 about clocks beyond A1: no rule of this model could show them.
+//! - Real time advances in ticks, and a host's clock advances by 1, 2 or 3 units per tick or pauses
+//!   for up to the pause margin. The drift bound rho is thus one half, so that drift shows within a
+//!   few ticks; the formulas are those of the protocol.
+//! - No component reads real time. Each deadline is stored as the time remaining on its host's
+//!   clock, which also keeps the state space finite without a time horizon.
+//! - The model assumes bounded clock drift (A1) and a single sequence of log entries.
+//! - The proposer represents any coordinator that is, or believes it is, the Raft leader. It may
+//!   lag, and its proposals may be delayed and committed later.
+//! - The router represents any coordinator, agent or relay that advertises a lease holder.
+//! - The model cannot demonstrate the stale renewal (C5) and lease timing budget (C6) rules, which
+//!   concern leases that end too late rather than too early, or the clock skew rule (C9), which
+//!   concerns drift beyond the bound.
 
 mod rules;
 mod state;

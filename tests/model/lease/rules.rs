@@ -1,4 +1,5 @@
-//! The rules of protocol.md C that the model can leave out, one at a time.
+//! The lease rules (protocol.md, section C) that the model can disable, one at a time, to show that
+//! each is needed.
 
 use super::Bounds;
 

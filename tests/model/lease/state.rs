@@ -1,4 +1,5 @@
-//! The hosts, their clocks, the log, and every step that may be next.
+//! The state of the lease model (the hosts, their clocks and the Raft log) and its possible
+//! transitions.
 
 use super::Lease;
 use super::rules::Rule;

@@ -1,11 +1,12 @@
-//! Two sites write one database, and each of two partitions has one owner (docs/adr/0025-partitions.md).
+//! Models an active-active pair, in which two sites write to one database and each of two
+//! partitions has one owner (docs/adr/0025-partitions.md). A partition is a single row whose value
+//! is the set of writes it reflects, replication overwrites that value, and agents act on the last
+//! log state they received.
 //!
-//! A partition is one row, whose value is the set of the writes that it reflects. Replication overwrites that
-//! value, as it overwrites a row. Agents act on what the log said when they last heard it.
-//!
-//! The model assumes what the others show: a site has one primary, keeps its own acknowledged commits
-//! through a role change, and has stopped when the log calls it lost. It also assumes that a site sends
-//! only acknowledged commits. A refill is one step, and the backup of the log is its first state.
+//! The model assumes what the other models show: a site has one primary, keeps its acknowledged
+//! commits through a role change, and has stopped once the log declares it lost. It also assumes
+//! that a site replicates only acknowledged commits, that reloading a site is one step, and that
+//! the backup of the log is its initial state.
 
 mod state;
 mod steps;

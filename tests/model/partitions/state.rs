@@ -1,4 +1,5 @@
-//! The log and the two sites. Partition 0 is at home in site 0, and partition 1 in site 1.
+//! The state of the active-active model: the Raft log and the two sites. Site 0 is the home of
+//! partition 0, and site 1 is the home of partition 1.
 
 use super::Bounds;
 

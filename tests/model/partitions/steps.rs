@@ -1,4 +1,5 @@
-//! The steps of the log and of a site. Each returns `None` where it cannot happen.
+//! The transitions of the Raft log and of each site in the active-active model. A transition
+//! returns `None` in a state where it is not possible.
 
 use super::state::{Data, Epoch, Log, Record, State};
 use super::{Partitions, Rule};

@@ -1,7 +1,7 @@
-//! The instances' side of protocol.md B, D and E: an agent, its disk and its PostgreSQL.
-//!
-//! An agent persists a directive before it obeys, and a receipt before it sends. Where the order of
-//! two steps matters to no rule they are one step here.
+//! Models an instance's part in a role change (protocol.md, sections B, D and E): its agent, its
+//! disk and its PostgreSQL server. The agent persists its desired role before acting on it, and a
+//! fence acknowledgement before sending it. Two steps are merged into one where no rule depends on
+//! their order.
 
 use super::rules::{Rule, Rules};
 use super::state::{

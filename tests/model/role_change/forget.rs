@@ -1,8 +1,7 @@
-//! Forgets what cannot make a difference any more, so that states that differ only by it are one.
-//!
-//! It must never forget what a rule reads. A message is dropped when no receiver would take it, and
-//! a field when it will be written before it is read. Without some of the rules the model reads
-//! more: then more is kept.
+//! Shrinks the state space by erasing data that can no longer affect the outcome, so that
+//! equivalent states merge. It must never erase anything that a rule reads: a message is dropped
+//! only if no receiver would accept it, and a field only if it will be written before it is read.
+//! Disabling some rules makes the model read more, so more is kept in those cases.
 
 use super::Bounds;
 use super::rules::{Rule, Rules};

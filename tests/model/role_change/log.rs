@@ -1,7 +1,6 @@
-//! The coordinators' side of protocol.md D: what `apply` lets be committed, judged from the log
-//! alone.
-//!
-//! It must never look at an instance: what it knows of one is a receipt.
+//! Models the coordinators' part in a role change (protocol.md, section D): which commands `apply`
+//! accepts, based only on the Raft log. It must never read an instance's state, because the
+//! coordinators know an instance only through its fence acknowledgements.
 
 use super::rules::{Rule, Rules};
 use super::state::{

@@ -1,5 +1,6 @@
-//! protocol.md D, with what it needs of B and E, in quorum mode: one service with a primary and two
-//! standbys, up to two role changes, a set change, crashes, and disks that go back.
+//! Models role changes in quorum mode (protocol.md, section D, with the necessary parts of B and
+//! E). It covers one primary and two standbys, up to two role changes, a change of the synchronous
+//! standbys, crashes and rolled-back disks.
 //!
 //! ```text
 //! log ──directives──► agents ──obey──► disk, PostgreSQL ──WAL──► standbys ──flushed──► primary
@@ -7,17 +8,18 @@
 //!  └──────────receipts (any, any time)───┘                          client ◄──acked─────┘
 //! ```
 //!
-//! The network is at its worst: whatever was sent may arrive at any time, in any order, any number
-//! of times, or never. A primary that is cut off but alive is one that no directive reaches. There
-//! is no clock, as A promises for quorum mode; those are in [`lease`](crate::lease).
-//!
-//! Left out: lease mode and the degraded set (they rest on clocks), replay and timelines (a WAL is
-//! a list of records), records that are written but not flushed, and G.
-//!
-//! Some rules of D cannot be shown to be needed here, because with them left out S1 and S2 still
-//! hold within these bounds: the candidate's own receipt (FREE), CloseFence refused after
-//! `stopped`, renewals and changes of sets refused under a fence. They are for lease mode, for S13,
-//! or a second line of defence; the model keeps them on.
+//! - Directives are desired roles, and receipts are fence acknowledgements. Any message may arrive
+//!   at any time, in any order, any number of times, or never. A partitioned primary is simply one
+//!   that receives no directive.
+//! - There are no clocks, because section A promises that quorum mode needs none.
+//!   [`lease`](crate::lease) models clocks.
+//! - Not modelled: lease mode and degraded replication (both depend on clocks), replay and
+//!   timelines (the WAL is a list of records), records that are written but not flushed, and
+//!   coordinator restores (section G).
+//! - Three rules stay enabled although the single writer (S1) and commit durability (S2) rules hold
+//!   without them within these bounds: the candidate's own fence acknowledgement, refusing
+//!   `CloseFence` after `stopped`, and refusing renewals and changes of the synchronous standbys
+//!   under a fence. They serve lease mode, operation liveness (S13) or defence in depth.
 
 mod agent;
 mod forget;

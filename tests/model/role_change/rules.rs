@@ -1,5 +1,6 @@
-//! The rules of protocol.md B, D and E that the model can leave out, one at a time, and what then
-//! breaks within which bounds.
+//! The rules (protocol.md, sections B, D and E) that the role change model can disable one at a
+//! time. For each rule, it lists the invariant that then fails and the bounds needed to show the
+//! failure.
 
 use super::Bounds;
 

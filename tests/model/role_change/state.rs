@@ -1,5 +1,5 @@
-//! All that there is: the committed state of one service, three instances with their disks, the
-//! messages that were ever sent, and what clients were told.
+//! The complete state of the role change model: one service's committed state, three instances with
+//! their disks, every message ever sent, and the results that clients received.
 
 use super::wal::{Position, Wal, WriteId};
 
@@ -260,7 +260,7 @@ impl Write {
     }
 }
 
-/// How often what has happened; the bounds are in [`Bounds`](super::Bounds).
+/// How often what has happened; the bounds are in [`TcpLimits`](super::TcpLimits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Used {
     /// Role changes opened.

@@ -1,4 +1,4 @@
-//! Every step that may come next, and the invariants.
+//! The transitions and the invariants of the role change model.
 
 use super::Bounds;
 use super::agent::is_enough;

@@ -1,7 +1,6 @@
-//! PostgreSQL's write-ahead log as a short list of records, and positions in it.
-//!
-//! Replay, pages and timelines are left out: what an instance holds is the list. The WAL-borne
-//! epoch is a record, as protocol.md D has it: the first transaction of every new primary.
+//! Models PostgreSQL's WAL as a short list of records with positions, leaving out replay, pages and
+//! timelines. The epoch is stored as a WAL record, which is the first transaction of every new
+//! primary (protocol.md, section D).
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! The log's part: positions, losses, grants and records. No judgement reads which writes a server has.
+//! The state machine's part of the volatile data model: positions, loss figures, grants and
+//! recorded histories. None of its decisions may read which writes a server really has.
 
 use super::state::{Fence, Grant, Position, Resignation, Server, State};
 use super::{Action, Rule, Volatile};

@@ -1,20 +1,22 @@
-//! Lease mode for an engine behind a driver, whose data is volatile: N1 to N12.
+//! Models lease mode for a driver-managed engine with volatile data (rules N1 to N12). A server can
+//! crash at any step and restart empty, from a snapshot, or with its data under an unknown history,
+//! and a full sync wipes a standby before loading the new data. The log never learns of a restart,
+//! so a fence acknowledgement can outlive its data; the promotion position check (N3) catches this,
+//! which withdrawing the acknowledgement could not do because the restart may follow the grant.
 //!
-//! A server can crash at any step. It starts again empty, on a snapshot, or with its data under an
-//! unknown history. A full sync wipes a standby before it loads the new data.
+//! The model allows more than Regent does, so that safety depends on none of these choices:
 //!
-//! The log never learns of a restart, and a receipt stays when its data has gone. The promotion checks
-//! the receipt instead (N3). A withdrawal cannot replace that check: the restart may follow the grant.
+//! - The Raft leader starts a fence at any time, and chooses any candidate.
+//! - The policy accepts any loss, even an unknown one. A loss figure in the log must still be
+//!   correct.
+//! - A standby that has made no durable promise connects to any primary that accepts clients, as an
+//!   engine does without its agent.
+//! - The primary continues under a fence until it is proven stopped, as if the command to stop were
+//!   delayed.
 //!
-//! The model allows more than Regent does, so that safety rests on none of these choices:
-//!
-//! - The leader opens a fence at any time, and chooses any candidate.
-//! - The policy accepts each loss, also an unknown one. A figure that the log shows must still be true.
-//! - A standby without a pledge connects to any open primary, as an engine does without its agent.
-//! - The holder goes on under a fence until it is out, as if the order were late.
-//!
-//! [`crate::lease`] shows that a deadline fires before its lease lapses. Here both are one step, and time
-//! is the count of acknowledged writes. The first grant, holds and pauses are not modelled.
+//! [`crate::lease`] shows that the fencer's deadline fires before the lease expires, so both are
+//! one step here, and time is measured in acknowledged writes. The first grant, failsafe mode and
+//! pauses are not modelled.
 
 mod log;
 mod rules;

@@ -1,4 +1,5 @@
-//! The rules for volatile data. The second sentence of each says what its mutant does.
+//! The rules of the volatile data model. The second sentence of each rule's comment describes what
+//! the model does when that rule is disabled.
 
 use super::{BOUND, LAST_COPY, LOSSLESS, NO_WIPE, ONE_WRITER, RANKED};
 

@@ -1,4 +1,5 @@
-//! The servers, the log, and the facts that only the invariants may read.
+//! The state of the volatile data model: the servers, the Raft log, and the ground truth that only
+//! the invariants may read.
 
 /// A set of writes, one bit for each, in the order of their acknowledgement.
 pub(super) type Writes = u8;

@@ -1,4 +1,4 @@
-//! The steps of agents, fencers and servers.
+//! The transitions of agents, fencers and servers in the volatile data model.
 
 use super::state::{Data, Event, Fence, History, INITIAL, Image, Resignation, Run, Stage, State};
 use super::{Rule, Volatile};

@@ -1,9 +1,9 @@
-//! The judge: applies every committed entry to a state of its own, and holds the invariants against
-//! what nodes and clients do.
-//!
-//! It knows real time, which no node and no client does. What rests on clocks (S5, S8) is a
-//! violation within A1, and is only counted beyond it. What needs no clock (S3, S4, S9, C8,
-//! deduplication) is always a violation.
+//! The lease simulator's invariant checker, which applies every committed entry to its own copy of
+//! the state and, unlike the coordinators and clients it checks, knows the real time. Breaking
+//! lease exclusivity (S5) or route freshness (S8), which depend on clocks, is a violation under
+//! bounded clock drift (A1) and is otherwise only counted. Breaking deduplication or the monotonic
+//! epoch (S3), stale command (S4), deterministic state machine (S9) or grant confirmation (C8) rule
+//! is always a violation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

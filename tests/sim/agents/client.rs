@@ -1,4 +1,5 @@
-//! A lease holder: opens a session, campaigns, renews, acts while it may, resigns, dies, comes back.
+//! A simulated lease holder. It opens a session, campaigns, renews, acts while its lease is valid,
+//! resigns, crashes and restarts.
 
 use std::collections::BTreeMap;
 

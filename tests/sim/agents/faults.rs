@@ -1,5 +1,6 @@
-//! What breaks: nodes and clients freeze, suspend, are paused by a hypervisor, die, are cut off;
-//! links go deaf in one direction; leadership moves for no reason.
+//! Injects faults into the lease simulator. Coordinators and clients freeze, suspend, are paused by
+//! a hypervisor, crash or are partitioned; links fail in one direction; and the Raft leader changes
+//! spontaneously.
 
 use super::machine::{MS, SECOND, Time};
 use super::queue::Event;

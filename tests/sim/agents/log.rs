@@ -1,5 +1,5 @@
-//! The abstract log: one committed sequence, one leader that can commit, entries in flight whose
-//! fate a change of leader decides by chance. What Raft promises, and nothing more.
+//! An abstract log that provides only Raft's guarantees: one committed sequence, and one leader
+//! that can commit. A leader change randomly keeps or drops the uncommitted entries.
 
 use std::collections::VecDeque;
 

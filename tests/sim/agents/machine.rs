@@ -1,7 +1,7 @@
-//! A machine: two clocks as a function of real time, and whether anything on it runs.
-//!
-//! Within A1 a clock runs within rho of real time and stands still for less than the pause margin;
-//! beyond it anything goes, and the checker expects other things.
+//! A simulated machine, with two clocks derived from real time and a state that says whether its
+//! processes can run. Under bounded clock drift (A1), a clock's rate differs from real time by at
+//! most rho, and its pauses are shorter than the pause margin. Other runs have no such limits, and
+//! the checker adjusts its expectations.
 
 use regent_core::limits::{MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
 use regent_core::time::ClockReading;

@@ -1,14 +1,17 @@
-//! The second depth: the core's own state machine, lease clocks and deciders, with lease holders,
-//! over an abstract log. No openraft, no bytes on a wire, no tokio: one queue of events in virtual
-//! time, so that hours of leases, pauses and changes of leader pass in a second.
+//! The lease simulator (depth 2), which runs the core's state machine, lease clocks and decision
+//! logic with lease holders over an abstract log. It uses one event queue in virtual time, without
+//! openraft, wire encoding or tokio, so hours of leases, pauses and leader changes take about a
+//! second.
 //!
-//! What is real: [`State`](regent_core::state::State) on every node, `NodeClock`, `Gate`, `Skew`,
-//! `Expiry`, `HolderClock`, `EpochGuard`. What is abstract: the log (one sequence, commit after a
-//! delay, the fate of entries in flight at a change of leader drawn by chance) and the network.
-//!
-//! Two classes of runs with their own expectations. *Within* protocol.md A1: S3, S4, S5, S8, S9, C8 and
-//! deduplication hold, every time. *Beyond* it (rates up to 4 %, clocks that stop for seconds) lease
-//! intervals may overlap, which is counted, not judged; everything that needs no clock still holds.
+//! - Real code: [`State`](regent_core::state::State) on every coordinator, `NodeClock`, `Gate`,
+//!   `SkewDetector`, `Expiry`, `HolderClock` and `EpochGuard`.
+//! - Modelled: the network and the log (one sequence that commits after a delay; a leader change
+//!   randomly keeps or drops uncommitted entries).
+//! - Runs within bounded clock drift (A1) must always satisfy deduplication and the monotonic epoch
+//!   (S3), stale command (S4), lease exclusivity (S5), route freshness (S8), deterministic state
+//!   machine (S9) and grant confirmation (C8) rules.
+//! - In runs beyond that bound (drift of up to 4%, clocks that stop for seconds), overlapping
+//!   leases are only counted. Every rule that needs no clock must still hold.
 //!
 //! ```text
 //! client ──Renew/Command──► node ──collected per tick──► leader ──propose──► log ──► every node

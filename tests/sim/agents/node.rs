@@ -1,5 +1,6 @@
-//! A coordinator: collects renewals, forwards, applies, keeps its lease clocks, and as the leader
-//! merges, proposes and decides.
+//! A simulated coordinator, which collects and forwards renewals, applies log entries and maintains
+//! its lease clocks. As the Raft leader it also merges renewals, proposes entries and makes
+//! decisions.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Events in the order of virtual time; among equals in the order in which they were put in.
+//! The simulator's event queue, ordered by virtual time. Events with the same time keep their
+//! insertion order.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;

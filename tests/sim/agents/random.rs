@@ -1,4 +1,5 @@
-//! The only source of chance: one generator per run, the same on every platform.
+//! The simulator's only source of randomness: one seeded generator per run, which gives the same
+//! values on every platform.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};

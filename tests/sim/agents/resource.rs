@@ -1,4 +1,4 @@
-//! Writes to what the elections guard, on their way.
+//! Simulates delayed writes from lease holders to the resources that the elections protect.
 
 use std::collections::BTreeMap;
 

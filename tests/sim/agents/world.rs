@@ -1,4 +1,4 @@
-//! One run: the queue of events, the log, and the way of each message.
+//! One run of the lease simulator, with its event queue, log and message delivery.
 
 use regent_core::authz::Principal;
 use regent_core::command::{

@@ -1,4 +1,5 @@
-//! The simulated shell of an agent: it drives the real machine, and carries its effects out on the models.
+//! The simulated I/O layer of an agent. It drives the real agent state machine and applies the
+//! resulting effects to the models.
 
 use std::collections::BTreeMap;
 

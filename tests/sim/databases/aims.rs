@@ -1,8 +1,7 @@
-//! The profile `proofs`: one role change follows another, and each is aimed at one kind of proof.
-//!
-//! The next fault comes as soon as the service has recovered, so little time passes without a role change. A
-//! cut lasts beyond the grant, so that the old primary and the new one exist side by side. Some rounds also
-//! get a fault of the profile `mixed`. An aim chooses faults and policy only: it must never change the judge.
+//! The simulation profile `proofs`, which runs role changes back to back, each targeting one kind
+//! of promotion proof and starting as soon as the service has recovered. Partitions last beyond the
+//! grant so that the old and new primaries coexist, and some rounds add a fault from the profile
+//! `mixed`. A target selects only faults and policy, and must never change the invariant checker.
 
 use clap::ValueEnum;
 use regent_core::id::Epoch;

@@ -1,8 +1,7 @@
-//! A campaign: seeds run in blocks until enough role changes have completed, in all and for each kind of
-//! proof. A JSON file has the result, and a campaign that is started again goes on from it.
-//!
-//! The options of a seed follow from the floors and from the counts before its block. They must never depend
-//! on time or on the number of threads, so that the same floors give the same counts on each machine.
+//! Runs seeds in blocks until a minimum number of role changes has completed, both in total and for
+//! each kind of proof. The result is saved in a JSON file, from which a restarted campaign resumes.
+//! A seed's options depend only on the minimums and on the counts before its block, never on time
+//! or thread count, so that every machine gets the same counts.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -1,4 +1,5 @@
-//! The judge: looks from outside at what really is, and never at what a component believes.
+//! The invariant checker of the failover simulator. It examines the true state of the simulated
+//! system, never what a component believes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -30,7 +31,7 @@ pub(super) struct Acked {
     /// It waited for standbys.
     waited: bool,
     /// People have given up the sets that it was acknowledged under, and nothing covers it since. Below
-    /// [`LOSS_LEVEL`] any next primary may then lack it. From that level on only the approved one may.
+    /// [`LOSS_TRACKING_LEVEL`] any next primary may then lack it. From that level on only the approved one may.
     struck: bool,
 }
 
@@ -339,7 +340,7 @@ impl World {
         let out = self.check.last_of.get(&from).copied().unwrap_or(first);
         let out = out.min(grant.at);
         // The clocks behind the bound may run slow by rho, and may stand still for a margin. Below
-        // `REPORTS_LEVEL` renewals say nothing, and the bound rests on reports. These may be older
+        // `RENEWAL_REPORTS_LEVEL` renewals say nothing, and the bound rests on reports. These may be older
         // than the leader takes them for: an agent stood still, or they were long on their way.
         let exact = self.plan.level >= RENEWAL_REPORTS_LEVEL;
         let known = if exact { PAUSE_MARGIN_MS * MS } else { self.check.hung + 2 * SECOND };

@@ -1,4 +1,5 @@
-//! Applications: each keeps one session to whatever primary lets it in, and writes.
+//! Simulated applications that write. Each keeps one session to any primary that accepts its
+//! connection.
 
 use super::postgres::Waiter;
 use super::wal::Kind;

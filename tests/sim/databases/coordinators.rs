@@ -1,6 +1,6 @@
-//! The coordinators over an abstract log: one state that is what was committed, a leader that decides
-//! and proposes, entries in flight whose fate a change of leader draws by chance. Every node has a
-//! lease clock of its own and rows that lag.
+//! Simulates the coordinators over an abstract log, with one committed state and a Raft leader that
+//! decides and proposes. A leader change randomly keeps or drops uncommitted entries. Each
+//! coordinator has its own lease clock and a lagging view of the state.
 
 use std::collections::VecDeque;
 use std::rc::Rc;

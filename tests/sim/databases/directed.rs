@@ -1,4 +1,5 @@
-//! Faults of several parts, each aimed at one rule: chance alone would bring them together too seldom.
+//! Scripted multi-step faults, each targeting one safety rule. Random faults would produce these
+//! combinations too rarely.
 
 use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::role::DataLoss;

@@ -1,4 +1,5 @@
-//! The logs of simulated runs give the same decisions in the positional and in the numbered encoding.
+//! Tests that the Raft logs of simulated runs produce the same decisions in the positional encoding
+//! and in the encoding with numbered fields.
 
 use std::cell::RefCell;
 

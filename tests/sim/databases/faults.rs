@@ -1,4 +1,5 @@
-//! What breaks, and for how long. A profile says what breaks often.
+//! The faults that the failover simulator injects, and their durations. The simulation profile
+//! determines how often each fault occurs.
 
 use super::Profile;
 use super::host::Host;

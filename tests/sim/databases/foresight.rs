@@ -1,5 +1,6 @@
-//! Forecasts on trial. Each case asks what a fault would do, causes it, and compares with what the real
-//! agents and the leader then do over the model of PostgreSQL.
+//! Tests the accuracy of failover forecasts. Each case requests a forecast for a fault, injects the
+//! fault, and compares the forecast with what the real agent and leader logic then does on
+//! simulated PostgreSQL.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Sender, channel};

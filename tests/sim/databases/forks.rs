@@ -1,5 +1,5 @@
-//! D16: a standby whose WAL has left its upstream's history, as
-//! `src/engine/postgres/replication/timeline_fork.rs` knows it.
+//! Simulates the timeline divergence rule (D16) for a standby whose WAL has forked from its
+//! upstream's history. It mirrors `src/engine/postgres/replication/timeline_fork.rs`.
 
 use regent_core::agent::StepResult;
 use regent_core::mutant::{Mutant, leaves_out};

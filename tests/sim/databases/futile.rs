@@ -1,4 +1,5 @@
-//! Cuts between instances, while each of them reaches the nodes: a failover begins only where it helps.
+//! Tests network partitions between instances that can all still reach the coordinators. A failover
+//! must start only if it would help.
 
 use std::sync::mpsc::channel;
 

@@ -1,5 +1,6 @@
-//! A host: power, clocks, a disk, and the fencer that PostgreSQL cannot outlive. The fencer's rules
-//! of deadlines are the real ones; what it does with processes is a model of `src/fencer/init`.
+//! A simulated host with power, clocks, a disk and a fencer that PostgreSQL cannot outlive. The
+//! fencer's deadline rules are the real code, while its process handling is a model of
+//! `src/fencer/init`.
 
 use regent_core::agent::AgentState;
 use regent_core::agent::machine::{AgentEvent, ServerEnd};

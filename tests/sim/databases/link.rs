@@ -1,5 +1,5 @@
-//! A model of the agent's link to the nodes (`src/agent/link.rs`): a session that is renewed, and a stream to
-//! one node at a time.
+//! Models the agent's connection to the coordinators (`src/agent/link.rs`): a session that the
+//! agent renews, and a stream to one coordinator at a time.
 
 use regent_core::agent::RenewalReports;
 use regent_core::agent::machine::AgentEvent;

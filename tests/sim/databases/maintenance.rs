@@ -1,8 +1,8 @@
-//! Work on the primary's agent: restarts that the log does not see (K10), deliberate stops (E6), and pauses
-//! (E5).
-//!
-//! In this profile a restarted agent finds the same run of its fencer, as a real one does. In all others it
-//! is a stranger to the lease, which is the harder case for the rules of E2.
+//! Simulates maintenance on the primary's agent: restarts that the Raft log does not see (failsafe
+//! state persistence, K10), deliberate stops (shutdown grace period, E6) and maintenance pauses
+//! (E5). In this profile a restarted agent finds the same fencer still running, as in production.
+//! In all other profiles it cannot inherit the lease, which is the harder case for the agent
+//! takeover rule (E2).
 
 use regent_core::agent::machine::AgentEvent;
 use regent_core::spec::ReplicationMode;

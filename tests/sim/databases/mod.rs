@@ -1,17 +1,20 @@
-//! The third depth: failover of PostgreSQL. The core's state machine with its role handlers, the
-//! leader's deciders, and the agent's machine, all real, over models of what they command: servers
-//! with WAL and SyncRep, fencers, hosts, a network.
+//! The PostgreSQL failover simulator (depth 3), which runs Regent's real decision logic against
+//! models of the systems that it controls.
 //!
 //! ```text
 //! clients ──> postgres ◄── steps ◄── agent ── core::agent::machine
 //!                ▲  │ WAL              │ streams, renewals
 //!       fencer ──┘  ▼                  ▼
 //!                postgres          coordinators ── core::state, core::decide
-//!                         check: looks at all of it from outside
+//!                         check: observes all of this from outside
 //! ```
-//! Real: `State::apply`, `decide::{Roles, Expiry}`, the clocks, the instructions, the agent's loop, and the
-//! fencer's rules of deadlines. Models: PostgreSQL and the steps that act on it, the kernel, the log, the
-//! network, and both ends of an agent's stream.
+//!
+//! - Real code: `State::apply` with its role handlers, the Raft leader's `decide::{Roles, Expiry}`,
+//!   the clocks, the instructions to agents, the agent's state machine and loop, and the fencer's
+//!   deadline rules.
+//! - Modelled: PostgreSQL (with WAL and synchronous replication) and the steps that act on it,
+//!   fencer processes, hosts, the kernel, the Raft log, the network, and both ends of an agent's
+//!   stream.
 
 mod agent;
 mod aims;

@@ -1,5 +1,5 @@
-//! The steps that change `synchronous_standby_names`
-//! (`src/engine/postgres/replication/synchronous_standbys.rs`).
+//! Simulates the agent steps that change `synchronous_standby_names`, mirroring
+//! `src/engine/postgres/replication/synchronous_standbys.rs`.
 
 use regent_core::agent::StepResult;
 use regent_core::mutant::{Mutant, leaves_out};

@@ -1,4 +1,5 @@
-//! Which end reaches which. Coordinators and instances are ends; a cut has a direction.
+//! Tracks which coordinators and instances can reach each other on the simulated network. Each
+//! direction of a link is cut separately.
 
 use std::collections::BTreeSet;
 

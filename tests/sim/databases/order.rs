@@ -1,4 +1,5 @@
-//! The judge of role changes: one at a time, each step after the one that it needs (protocol.md D).
+//! Checks that role changes happen one at a time, and that each step follows its prerequisite
+//! (protocol.md, section D).
 
 use regent_core::role::{DesiredRole, FenceAckKind, RoleChangePhase};
 use regent_core::state::role::announcement;

@@ -1,9 +1,8 @@
-//! The page of each agent that health checks ask (`src/agent/http`), and the judge of what it says
-//! (S8). No instance may be named the primary beyond its right, whatever its agent's loop waits
-//! for. Nor may it be named beside another instance whose grant rests on its end.
-//!
-//! The judge reckons in real time. It counts from the moment when something was sent that came
-//! back, and knows nothing of what an agent believes.
+//! Simulates each agent's HTTP health endpoint (`src/agent/http`) and checks it against the route
+//! freshness rule (S8). An endpoint must not report its instance as primary after its permission to
+//! accept writes has expired, even if the agent's loop is blocked, nor alongside another instance
+//! whose grant assumes that it has stopped. The check uses real time, counted from when an
+//! acknowledged message was sent, and ignores what the agent believes.
 
 use std::collections::BTreeMap;
 

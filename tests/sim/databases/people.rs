@@ -1,5 +1,6 @@
-//! What people do: role changes that they ask for, as the node's handlers put them into the log
-//! (`src/node/rpc/operation.rs`), pauses, answers, and the care for what is quarantined.
+//! Simulates operators, who request role changes, pause services, answer approval requests and
+//! handle quarantined instances. Role change requests enter the Raft log as they do in
+//! `src/node/rpc/operation.rs`.
 
 use regent_core::command::{Expect, RoleCommand, SpecCommand, StateCommand};
 use regent_core::id::InstanceName;

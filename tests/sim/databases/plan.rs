@@ -1,4 +1,5 @@
-//! What a seed is about: the service's shape and policy, and which faults are frequent.
+//! Derives a run's scenario from its seed: the service's topology and policy, and which faults are
+//! frequent.
 
 use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::mutant::Mutant;

@@ -1,6 +1,7 @@
-//! PostgreSQL, as far as the protocol looks: a directory, a server over it, walreceivers that stream
-//! from a slot, commits that wait in SyncRep until a walsender, by the names that *it* has read,
-//! releases them.
+//! Models the parts of PostgreSQL that the protocol depends on: a data directory, a server,
+//! walreceivers that stream from slots, and synchronous commits. A commit waits until a walsender
+//! releases it, based on the `synchronous_standby_names` value that this particular walsender has
+//! read.
 
 use regent_core::mutant::{Mutant, leaves_out};
 
@@ -17,7 +18,7 @@ pub enum Names {
     /// A list that matches no standby.
     #[default]
     Blocked,
-    /// `ANY k` of these, a bit for each instance.
+    /// `CATCH_ALL_LABEL k` of these, a bit for each instance.
     Any { k: u32, members: u32 },
     /// Empty: nothing waits.
     Unprotected,

@@ -1,8 +1,8 @@
-//! Checks the forecast against reality. Each case draws a policy, a lasting fault and an event. It asks for
-//! the forecast and the stop check, causes the event, and watches the real agents and the real leader.
-//!
-//! A forecast is *optimistic* if reality is worse, which fails the test. It is *pessimistic* if it denies
-//! writes that then return, which the test only counts and limits.
+//! Checks forecasts against simulated outcomes: each case picks a random policy, persistent fault
+//! and event, requests the forecast and the stop check, triggers the event, and observes the real
+//! agent and leader logic. A forecast is *optimistic* if the outcome is worse, which fails the
+//! test. It is *pessimistic* if writes resume although it predicted otherwise, which the test only
+//! counts and limits.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

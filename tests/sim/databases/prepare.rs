@@ -1,5 +1,5 @@
-//! What a simulated primary does for a switchover that is announced: it checkpoints beside its steps,
-//! while it serves (`src/agent/prepare.rs`).
+//! Simulates how a primary prepares for an announced switchover (`src/agent/prepare.rs`). It runs a
+//! checkpoint concurrently with its other steps while it keeps serving clients.
 
 use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
 use regent_core::id::Revision;

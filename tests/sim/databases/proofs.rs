@@ -1,7 +1,7 @@
-//! The count of completed role changes, by the proofs that each grant rested on (protocol.md D2, D3).
-//!
-//! A role change is complete when its new primary has acknowledged a write to a client. The first grant of a
-//! service and a grant that was never served under must not count.
+//! Counts completed role changes by the kind of fencing proof (D2) and candidate completeness proof
+//! (D3) behind each grant. A role change is complete once its new primary has acknowledged a client
+//! write. A service's first grant, and a grant whose primary never served clients, must not be
+//! counted.
 
 use regent_core::role::{CompletenessProof, FencingProof};
 

@@ -1,6 +1,7 @@
-//! Applications that read: each keeps one session to a standby that lets it in, until it is sent away. And
-//! their judge. A client that came in to read never writes, because no client is in between a promotion
-//! and its epoch (protocol.md D). No client is let in to a history that is not the present epoch's.
+//! Simulates read-only applications, each of which keeps one session to a standby until it is
+//! disconnected. It checks that a reader can never write, because no client is connected between a
+//! promotion and the first transaction of its epoch (protocol.md, section D). It also checks that
+//! no client is admitted to a server whose history is not that of the current epoch.
 
 use super::world::{Place, World};
 use crate::agents::machine::MS;

@@ -1,4 +1,5 @@
-//! What happens to a whole region: it is cut off, evacuated, or returned to.
+//! Simulates events that affect a whole region: a network partition, an evacuation, and the move
+//! back.
 
 use regent_core::command::{MoveCommand, StateCommand};
 use regent_core::state::moves::{Area, MoveKind, MoveRequest};

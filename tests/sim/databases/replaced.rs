@@ -1,7 +1,6 @@
-//! The host of a standby is lost for good, and people put a new one in its place (B3a).
-//!
-//! Most new hosts begin without data. To some, people bring a copy that is older than what the lost
-//! host acknowledged.
+//! Simulates the host replacement rule (B3a): a standby's host is lost permanently, and operators
+//! replace it. Most replacement hosts start without data, but some get a copy that is older than
+//! what the lost host acknowledged.
 
 use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{RoleCommand, StateCommand};

@@ -1,4 +1,5 @@
-//! Resting agents on trial (protocol.md Q): each fault strikes a service whose agents all rest.
+//! Tests idle polling (protocol.md, section Q) by injecting each fault into a service whose agents
+//! are all idle.
 
 use std::sync::mpsc::{Sender, channel};
 

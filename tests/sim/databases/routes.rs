@@ -1,10 +1,9 @@
-//! The routes of each node, and their judge (S8, C3). No node may name an instance whose session was
-//! taken because its time was over, whatever the node has heard since, and however late it applies.
-//! The exception is a confirmed hold (K9), whose route must end before a grant that rests on a lapse, and
-//! within a ttl after any other grant.
-//!
-//! A node applies the log in order, some of it late: its disk is slow, it was cut off, it was restarted.
-//! It asks for read indexes as the product does. Nothing here changes what else happens in a run.
+//! Simulates each coordinator's routes, without affecting the rest of the run, and checks the route
+//! freshness (S8) and bounded staleness (C3) rules. Coordinators request read indexes as in
+//! production and apply the log in order, sometimes late because of a slow disk, a partition or a
+//! restart, but must never advertise an instance whose session has expired, whatever they have
+//! received since. The exception is a confirmed failsafe write route (K9), which must end before
+//! any grant that relies on an expiry, and within one TTL after any other grant.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,5 +1,5 @@
-//! What a simulated agent feels without being asked: looks at its server, fresh connections, own
-//! commits (`src/agent/probes.rs`, `peer_probe.rs`).
+//! Simulates an agent's background probes: polling its server, opening fresh connections and
+//! running test commits. It mirrors `src/agent/probes.rs` and `peer_probe.rs`.
 
 use regent_core::agent::idle_polling::{IDLE_TEST_INTERVAL, PING_WITHIN};
 use regent_core::agent::machine::{AgentEvent, ProbeOutcome};

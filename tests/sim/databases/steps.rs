@@ -1,5 +1,5 @@
-//! The deeds of a simulated agent: `src/agent/steps.rs` and what the engine does for it. Each takes
-//! time, and may fail, be aborted or be overtaken by a crash at any instant of it.
+//! Simulates the agent's steps (`src/agent/steps.rs`) and the engine operations behind them. Each
+//! step takes time, and at any instant it may fail, be aborted or be interrupted by a crash.
 
 use regent_core::agent::machine::{AgentEvent, StepId, StepJob};
 use regent_core::agent::{AgentStep, StepResult};

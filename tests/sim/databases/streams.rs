@@ -1,6 +1,6 @@
-//! The streams of agents to nodes, as `src/node/agents/stream.rs` serves them: asks go into the log
-//! one after the other, observations to the leader, and an accepted start is told its instruction
-//! whenever that changes.
+//! Simulates how coordinators serve agent streams, mirroring `src/node/agents/stream.rs`. Requests
+//! enter the Raft log one at a time, observations go to the leader, and an agent whose start was
+//! accepted receives its instruction whenever that changes.
 
 use std::collections::{BTreeMap, VecDeque};
 

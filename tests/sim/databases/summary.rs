@@ -1,4 +1,5 @@
-//! Judges the leader's health summary: it must not say "takes writes" for long while no commit returns.
+//! Checks the Raft leader's health summary, which must not keep reporting "takes writes" for long
+//! while no commit succeeds.
 
 use regent_core::decide::roles::LeaderView;
 use regent_core::decide::summary::{HealthSummarizer, WriteAvailability};

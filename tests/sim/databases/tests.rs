@@ -1,4 +1,5 @@
-//! The simulator on trial: it repeats itself, it is not empty, and it finds what it should.
+//! Tests the failover simulator itself: runs are reproducible, reach the interesting situations,
+//! and detect disabled safety rules.
 
 use super::*;
 

@@ -1,10 +1,11 @@
-//! A host that was cloned while it ran: its data directory, its agent's notebook and what its fencer left
-//! are started elsewhere under the same name, so that two agents speak for one instance (protocol.md B).
+//! Simulates cloning a running host, with its data directory, agent state file and fencer files, so
+//! that two agents claim to be the same instance (protocol.md, section B). The original host keeps
+//! the instance's address, so the clone can reach all other hosts but no standby streams from it.
 //!
-//! The address of the instance stays with the first host: no standby streams from the twin, and the
-//! twin reaches all others. An image of the instance lacks what it acknowledged since its last accepted
-//! start, and A2 promises nothing of that (docs/adr/0010, 1). Once a twin is accepted, the judge only
-//! counts what is lost. Two primaries at a time stay a violation where commits wait for no standby.
+//! The clone lacks what the instance acknowledged since its last accepted start, which the durable
+//! fsync assumption (A2) does not cover (docs/adr/0010, 1), so once a clone is accepted the checker
+//! only counts lost writes. Two simultaneous primaries remain a violation where commits wait for no
+//! standby.
 
 use regent_core::id::InstanceName;
 

@@ -1,8 +1,7 @@
-//! The profile `upkeep`: restarts, reinits and new names of streams (protocol.md V).
-//!
-//! Half of the seeds have them among all other faults. The others play episodes: a lasting fault that the
-//! service survives, and then one voluntary disruption. There, each pause of writes is Regent's own doing,
-//! and must have been announced.
+//! The simulation profile for maintenance: restarts, reinitializations and renaming of replication
+//! streams (protocol.md, section V). Half of the seeds mix these with all other faults, and the
+//! rest run episodes of one persistent but survivable fault followed by one voluntary disruption.
+//! In such an episode Regent itself causes any pause in writes, and must have announced it.
 
 use regent_core::command::{ClusterCommand, MaintenanceCommand, StateCommand};
 use regent_core::effect::AppliedEntry;

@@ -1,5 +1,6 @@
-//! The WAL of one instance, as records with identities: two instances share a record only if one got
-//! it from the other, whatever timelines and positions say. That is what the judge compares.
+//! Models an instance's WAL as records with unique ids, which the invariant checker compares. Two
+//! instances share a record only if it was replicated between them, regardless of timelines and
+//! LSNs.
 
 use regent_core::id::Epoch;
 use regent_core::role::{Lsn, Position};

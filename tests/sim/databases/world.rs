@@ -1,4 +1,5 @@
-//! One run: a queue of things that happen, each at a place that may be asleep or gone by then.
+//! One run of the failover simulator. It holds a queue of events, each for a component that may be
+//! paused or dead by the time the event is due.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};

@@ -1,4 +1,5 @@
-//! What goes wrong, when, and that it ends: the driver of a run.
+//! Drives one run of the coordinator simulator: it decides which faults occur and when, and
+//! eventually repairs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,9 +1,13 @@
-//! The invariants, checked as things happen (numbers of protocol.md).
+//! Checks these invariants of protocol.md continuously during a run of the coordinator simulator:
 //!
-//! S3 epochs rise per key · S4 nothing late has an effect · S5 one holder at a time, under A1 ·
-//! S9 equal state at equal revision · S10 and S11 nothing acknowledged is missing from what is read
-//! later · S12 each node's watcher sees every change once, in order, or is told that the state was
-//! replaced.
+//! - Monotonic epoch (S3): the epochs of each key increase.
+//! - Stale command (S4): a late command has no effect.
+//! - Lease exclusivity (S5): there is one lease holder at a time, given bounded clock drift (A1).
+//! - Deterministic state machine (S9): equal revisions have equal state.
+//! - Log durability (S10) and linearizable read (S11): later reads include every acknowledged
+//!   write.
+//! - Ordered watch delivery (S12): each coordinator's watcher sees every change once and in order,
+//!   or is notified that the state was replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

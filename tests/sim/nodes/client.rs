@@ -1,4 +1,5 @@
-//! Simulated clients: sessions, campaigns, proclamations and reads, with the core's holder clock.
+//! Simulated clients that open sessions, campaign in elections, proclaim values and read. They
+//! track their leases with the core's real holder clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

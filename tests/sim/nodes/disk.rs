@@ -1,8 +1,7 @@
-//! A disk that lies: it says "synced" and forgets at a power cut. For a mutant.
-//!
-//! The first sync of a file after it was opened is honest. Otherwise a segment would lose its head,
-//! and the next start would notice that before it can do harm. So what is lost is acknowledged data
-//! at the end of a file.
+//! A faulty disk for mutation tests, which reports successful syncs but loses the data at a power
+//! cut. The first sync after a file is opened is real, because otherwise a segment would lose its
+//! header and the next start would detect the damage before it did harm. The disk therefore loses
+//! only acknowledged data at the end of a file.
 
 use std::any::Any;
 use std::io;

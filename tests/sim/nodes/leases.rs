@@ -1,7 +1,8 @@
-//! S5 and C3 are checked at the moments when they could begin to be broken. A lease begins to
-//! overlap another one when a client begins to hold. A node begins to name a stale holder when it
-//! begins to believe, or when another client begins to hold. No other event can begin either,
-//! because holding and believing only run out.
+//! Checks the lease exclusivity (S5) and bounded staleness (C3) rules at the only moments when a
+//! violation can begin. Leases can start to overlap only when a client acquires one, and a
+//! coordinator can start to advertise a stale holder only when it starts to trust its view or
+//! another client acquires the lease. No other event matters, because leases and that trust
+//! otherwise only expire.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! Changes of the members during a run: an operator adds nodes, gives them votes, removes them (the
-//! leader, too) and replaces what was removed by new nodes.
-//!
-//! A removed node runs on for a while, as a machine does that is not switched off yet. It never
-//! comes back: its successor gets a new id and an empty disk (protocol.md B).
+//! Simulates Raft membership changes: an operator adds coordinators, promotes them to voters,
+//! removes them (including the leader) and replaces them. A removed coordinator keeps running for a
+//! while, like a machine that has not been switched off yet. It never rejoins, and its replacement
+//! gets a new id and an empty disk (protocol.md, section B).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

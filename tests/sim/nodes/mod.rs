@@ -1,5 +1,5 @@
-//! Depth 1: whole nodes. The real core and real openraft on a paused clock, with a simulated
-//! network, simulated disks and clients that hold leases.
+//! The coordinator simulator (depth 1). It runs the real core and real openraft in virtual time,
+//! with a simulated network, simulated disks and clients that hold leases.
 
 mod chaos;
 mod check;

@@ -1,8 +1,7 @@
-//! The simulated network under the nodes' Raft traffic.
-//!
-//! A message travels in a task of the world, not of its sender: it arrives even if the sender is
-//! frozen or dead by then. Calls can be lost, delayed, overtaken and duplicated. Streams behave
-//! like TCP: in order, stalled by a cut, broken now and then.
+//! The simulated network for the coordinators' Raft traffic. Each message is delivered by a task of
+//! the simulation, so it arrives even if its sender has since frozen or died. Calls can be lost,
+//! delayed, reordered and duplicated, while streams behave like TCP: they keep their order, stall
+//! during a partition and occasionally break.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

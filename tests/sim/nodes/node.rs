@@ -1,5 +1,5 @@
-//! One simulated node: real consensus, real state, the core's lease clocks, and as little shell
-//! around them as the real one needs.
+//! One simulated coordinator, which runs the real consensus, state machine and lease clocks with a
+//! minimal layer of glue code.
 
 use std::sync::Arc;
 use std::time::Duration;

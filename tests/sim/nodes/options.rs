@@ -1,4 +1,5 @@
-//! What a run is asked to do, and the mutants: ways to break the system that it must notice.
+//! The options of a coordinator simulation run, including the mutants: deliberate bugs that the
+//! simulator must detect.
 
 /// Ways to break the system on purpose. A simulator that does not notice them proves nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! The simulator replays its seeds, finds nothing in the real thing, and finds every mutant.
+//! Tests that the coordinator simulator is reproducible, finds no violation in the real code, and
+//! detects every injected bug.
 
 use super::{Mutant, Options, run};
 

@@ -1,7 +1,6 @@
-//! What all parts of one simulated run share: its randomness, its trace, the state of the network.
-//!
-//! Nothing here, and nothing that uses it, may draw from anything but the world's generator: a run
-//! is a function of its seed, or a failing seed could not be replayed.
+//! The state shared by all parts of a simulated run: the random generator, the trace and the
+//! network state. All randomness must come from this generator, because otherwise a failing seed
+//! could not be replayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! The loops for orders and beats of a primary's agent, after `agent/site/{mod,orders,beats}.rs`.
-//!
-//! A step that commits is taken only while the sync set answers, and is whole then.
+//! Models the command loop and the heartbeat loop of a primary's agent in an active-active pair,
+//! mirroring `src/agent/site`. A step that commits runs only while the synchronous standbys
+//! respond, and is then atomic.
 
 use regent_core::id::Epoch;
 use regent_core::role::{HolderInstant, Lsn};

@@ -1,9 +1,13 @@
-//! The invariants, judged by a ledger of what clients were told and what people gave up.
+//! Checks the invariants of an active-active pair against a ledger of acknowledged writes and
+//! approved losses.
 //!
-//! - One writer: no partition is writable in both sites. A waived proof excuses a site until its hold ends.
-//! - No loss: a site that can write a partition has each acknowledged write that people did not give up.
-//! - The bound: a takeover loses only writes inside the bound that people saw. The export names each.
-//! - Routes name only the owner.
+//! - Single writer: no partition is writable at both sites. If approvers waive the fencing proof,
+//!   that site is exempt until its failsafe mode ends.
+//! - No loss: a site that can write a partition has every acknowledged write, except those whose
+//!   loss was approved.
+//! - Loss bound: a takeover loses only writes within the bound that the approvers saw, and the
+//!   export lists each lost write.
+//! - Routes point only to a partition's owner.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Many seeds of this depth, on all cores, added up; a failing one with the command that replays it.
+//! Runs many seeds of the active-active simulator on all cores and sums their statistics. A failing
+//! seed is printed with the command that replays it.
 
 use std::process::ExitCode;
 use std::time::Instant;

@@ -1,7 +1,7 @@
-//! The database of one site, after `engine/postgres/site/schema.sql`.
-//!
-//! The [`Disk`] is what the WAL adds up to, so a promoted standby is a replay of a part of that WAL. The
-//! position of a record is its number, from 1.
+//! Models the database of one site of an active-active pair, mirroring
+//! `engine/postgres/site/schema.sql`. The [`Disk`] is the result of replaying the WAL, so a
+//! promoted standby is the replay of a prefix of that WAL. A record's position is its number,
+//! starting at 1.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! What breaks, and what people ask for and answer.
+//! Injects faults into the active-active simulator, and simulates operators' requests and
+//! approvals.
 
 use regent_core::decide::pairs::PairDecider;
 use regent_core::reply::Reply;

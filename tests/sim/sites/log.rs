@@ -1,4 +1,5 @@
-//! The real state behind a log that commits at once, and the commands that drive the role of a site.
+//! Runs the real state machine behind a log that commits immediately, and provides the commands
+//! that drive role changes within a site.
 
 use std::sync::Arc;
 

@@ -1,12 +1,14 @@
-//! The fourth depth: a pair of sites, with hand-overs, takeovers and refills (protocol.md P).
+//! The simulator for an active-active pair of sites (depth 4), covering handovers, takeovers and
+//! data reloads (protocol.md, section P). `State::apply`, `State::site_order`, `decide::pairs`,
+//! `site::judge` and the partition routes are real code, while each site's database and the three
+//! loops of its primary's agent are modelled. Roles within a site are driven by direct commands,
+//! because the `databases` simulator checks them.
 //!
-//! What is real: `State::apply`, `State::site_order`, `decide::pairs`, `site::judge` and the routes of
-//! partitions. What is a model: each site's database, and the three loops of its primary's agent. Direct
-//! commands drive the roles inside a site, because the depth `databases` checks those.
-//!
-//! - `log`: the state, and the commands of roles. `roles`: leases and role changes inside a site.
-//! - `database`: WAL, rows, gates and slots. `agent` and `stream`: what the agent does with an order.
-//! - `world`: time, messages and clients. `faults`: what breaks, and what people do. `check`: the invariants.
+//! - `log`: the state and the role commands. `roles`: leases and role changes within a site.
+//! - `database`: WAL, rows, write gates and slots. `agent` and `stream`: how the agent carries out
+//!   the coordinators' commands.
+//! - `world`: time, messages and clients. `faults`: faults and operator actions. `check`: the
+//!   invariants.
 
 mod agent;
 mod check;

@@ -1,4 +1,5 @@
-//! Leases, holds and role changes inside one site. The proofs of a role change are always at hand here.
+//! Simulates leases, failsafe mode and role changes within one site of an active-active pair. The
+//! proofs that a role change needs are always available here.
 
 use regent_core::lease::ClockMargins;
 use regent_core::role::MachineBoot;

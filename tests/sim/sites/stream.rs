@@ -1,5 +1,6 @@
-//! The apply worker, and the agent's loop that keeps the stream and refills. They follow
-//! `agent/site/stream.rs` and `engine/postgres/site/{stream,refill}.rs`.
+//! Models the logical replication apply worker, and the agent loop that maintains replication
+//! between the sites and reloads data. It mirrors `agent/site/stream.rs` and
+//! `engine/postgres/site/{stream,refill}.rs`.
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;

@@ -1,4 +1,5 @@
-//! The simulator itself: seeds pass and repeat, they reach what matters, and each mutant is noticed.
+//! Tests the active-active simulator itself: seeds pass, are reproducible and reach the important
+//! situations, and every injected bug is detected.
 
 use super::{Mutant, Options, Stats, run};
 

@@ -1,4 +1,5 @@
-//! Time, messages and clients. One tick gives each part of each site one turn.
+//! Simulates time, messages and clients for an active-active pair. In each tick, every component of
+//! each site runs once.
 
 use regent_core::authz::Principal;
 use regent_core::decide::facts::LeaderFacts;

@@ -1,5 +1,5 @@
-//! The program as people run it. (Being there, this test also has the program built together with all
-//! others: scripts/test/all runs it afterwards.)
+//! Tests the `regent-sim` binary through its command line. This test also makes Cargo build the
+//! binary along with the other tests, so that `scripts/test/all` can run it afterwards.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

@@ -1,4 +1,5 @@
-//! `/cluster`: all instances, as the leader of the nodes sees them.
+//! Patroni's `/cluster` endpoint, which lists all instances of the service as the Raft leader sees
+//! them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,20 +21,22 @@ use super::instance::{replication_state, state};
 use crate::roster::{RosterMember, tags_of, tags_to_json};
 use crate::status::{PublishedStatus, StatusPage};
 
-/// Requests within this time share one answer of the nodes, so that the open port cannot load them.
+/// How long the coordinators' answer is cached, so that requests to this unauthenticated port
+/// cannot overload them.
 const CACHE_TTL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// An older report says nothing about the present. A resting standby reports more often.
+/// An instance's report that is older than this is ignored. Standbys report more often than this,
+/// even during idle polling.
 const MAX_REPORT_AGE_MS: u64 = 5_000;
 
-/// One answer of the nodes.
+/// The coordinators' view of the service, and the declared time windows, from one query.
 #[derive(Debug, Default)]
 pub struct CoordinatorView {
     explained: v1::ExplainResponse,
     windows: Vec<v1::Window>,
 }
 
-/// Asks the nodes when the page is requested, and at no other time.
+/// Queries the coordinators when `/cluster` is requested, and caches the answer briefly.
 pub struct CoordinatorViewCache {
     client: Client,
     service: ServiceName,
@@ -82,7 +85,8 @@ impl CoordinatorView {
     }
 }
 
-/// Without `known`, the page has what this agent sees by itself.
+/// Builds the `/cluster` response. If `known` is `None`, it contains only what this agent observes
+/// itself.
 pub fn cluster_json(
     page: &StatusPage,
     now: &PublishedStatus,
@@ -92,13 +96,15 @@ pub fn cluster_json(
     let leader = roster.members.iter().find(|one| one.is_primary).map_or("", |one| &one.name);
     let leader_end =
         known.and_then(|it| it.recent_observation(leader)?.position).map_or(0, |at| at.end);
-    // Patroni lists no member whose manager is silent, and checks count the members.
+    // Omit instances whose agent is silent, as Patroni does, because monitoring checks count the
+    // members.
     let is_listed = |one: &&RosterMember| {
         one.name == roster.me || known.is_none_or(|it| it.recent_observation(&one.name).is_some())
     };
     let members = roster.members.iter().filter(is_listed).map(|one| {
         let report = known.map(|it| it.recent_observation(&one.name));
-        // This agent probes a new primary only some time after its promotion.
+        // Also use the instance's own report, because this agent probes a new primary only some
+        // time after its promotion.
         let is_reachable = one.is_reachable
             || report
                 .flatten()
@@ -125,7 +131,8 @@ pub fn cluster_json(
 fn member(one: &RosterMember, page: &StatusPage, now: &PublishedStatus) -> Value {
     let is_me = one.name == page.roster.me;
     let (host, port) = one.address.rsplit_once(':').unwrap_or((&one.address, ""));
-    // Scripts send writes to the leader. So none is named that may have lost its right (S8).
+    // Scripts send writes to the "leader", so never show one whose lease may have expired. This is
+    // the route freshness rule (S8).
     let serves = if is_me { now.open } else { now.is_current && one.is_reachable };
     let role = match (one.is_primary, one.is_sync) {
         (true, _) if serves => "leader",
@@ -149,7 +156,8 @@ fn member(one: &RosterMember, page: &StatusPage, now: &PublishedStatus) -> Value
         "state": state,
         "host": host.trim_matches(['[', ']']),
         "port": port.parse::<u16>().ok(),
-        // Ivory shows no member if one lacks a port here. The report has the real one.
+        // The tool Ivory shows no members if any URL lacks a port. The instance's report later
+        // supplies the real port.
         "api_url": format!("http://{host}:8008/patroni"),
         "timeline": if is_me { now.timeline } else { 0 },
         "tags": tags,
@@ -192,7 +200,8 @@ fn add_report(
     let Some(at) = at else { return };
     shown["timeline"] = at.timeline.into();
     if !one.is_primary {
-        // As in Patroni, `lag` counts the WAL that has not arrived, by two reports of different ages.
+        // As in Patroni, `lag` is the WAL not yet received. It is computed from two reports that
+        // may differ in age.
         let unreceived = leader_end.saturating_sub(at.end);
         (shown["lag"], shown["receive_lag"]) = (unreceived.into(), unreceived.into());
         shown["replay_lag"] = unreceived.saturating_add(backlog_bytes(report)).into();

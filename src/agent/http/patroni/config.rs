@@ -1,15 +1,17 @@
-//! `/config`: the declaration, under the keys of Patroni's dynamic configuration.
+//! Patroni's `/config` endpoint, which shows the service's declaration under the keys of Patroni's
+//! dynamic configuration.
 
 use regent_core::spec::{CoordinatorLoss, LossBound, ReplicationMode, TooFewSync};
 use regent_rpc::convert::agent::Instruction;
 use serde_json::{Value, json};
 
-/// Whether a value is a number, a size, a time or a switch. Any other text may have a password in it.
+/// True if a setting is safe to show, because it is a number, a size, a duration or a known
+/// keyword. Any other text may contain a password.
 fn is_safe_to_show(name: &str, value: &str) -> bool {
     const WORDS: [&str; 8] = ["on", "off", "true", "false", "try", "always", "replica", "logical"];
     const UNITS: [&str; 12] = ["", "B", "kB", "MB", "GB", "TB", "us", "ms", "s", "min", "h", "d"];
     let unit = value.trim_start_matches(|c: char| c.is_ascii_digit() || "-.".contains(c));
-    // An extension may keep a numeric key in a setting of its own.
+    // Hide all settings of extensions, because one may hold a numeric secret key.
     !name.contains('.')
         && (WORDS.contains(&value) || unit.len() < value.len() && UNITS.contains(&unit.trim()))
 }
@@ -32,7 +34,8 @@ pub fn config_json(instruction: &Instruction) -> Value {
         "synchronous_node_count": policy.sync_standbys,
         "failsafe_mode": policy.on_coordinator_loss == CoordinatorLoss::Hold,
         "postgresql": { "use_pg_rewind": true, "use_slots": true, "parameters": parameters },
-        // Monitors hash the page, and must also notice a change of a hidden value.
+        // Monitors hash the response. Including the revision lets them notice a change of a hidden
+        // value too.
         "regent": { "revision": instruction.policy_revision.0 },
     });
     if policy.loss_bound.max_bytes != LossBound::ANY_BYTES {

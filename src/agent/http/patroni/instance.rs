@@ -1,4 +1,4 @@
-//! `/patroni`: this instance.
+//! Patroni's `/patroni` endpoint, which describes this instance.
 
 use regent_core::role::condition::ConditionKind;
 use serde_json::{Value, json};
@@ -9,7 +9,8 @@ pub fn has_condition(now: &PublishedStatus, kind: ConditionKind) -> bool {
     now.conditions.contains_key(kind.as_str())
 }
 
-/// The state of the server. A standby's stream is another field.
+/// Returns Patroni's `state` for the server. Whether a standby streams is shown separately, in
+/// `replication_state`.
 pub fn state(now: &PublishedStatus) -> &'static str {
     match now.run {
         "primary" | "standby" if now.answers => "running",
@@ -29,7 +30,8 @@ pub fn replication_state(now: &PublishedStatus) -> Option<&'static str> {
     }
 }
 
-/// Whether this agent knows of no primary that holds its lease.
+/// True if this agent knows of no primary that holds its lease. This is Patroni's
+/// `cluster_unlocked`.
 pub fn is_unlocked(page: &StatusPage, now: &PublishedStatus) -> bool {
     let leader = page.roster.members.iter().find(|one| one.is_primary);
     let is_fenced =
@@ -72,7 +74,7 @@ pub fn instance_json(page: &StatusPage, now: &PublishedStatus) -> Value {
         ("cluster_unlocked", is_unlocked(page, now)),
         ("failsafe_mode_is_active", now.held),
     ];
-    // Some tools only look whether the key is there.
+    // Omit false flags, because some tools only check whether the key exists.
     for (name, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
         shown[name] = true.into();
     }

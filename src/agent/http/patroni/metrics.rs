@@ -1,5 +1,5 @@
-//! The metrics `patroni_*`, for dashboards and rules that exist. A metric that the agent cannot fill is
-//! absent.
+//! The `patroni_*` metrics, for existing dashboards and alert rules. Metrics that the agent cannot
+//! provide are omitted.
 
 use std::fmt::Write as _;
 
@@ -43,7 +43,8 @@ pub fn render(page: &StatusPage, now: &PublishedStatus) -> String {
     let (scope, me, mut text) = (&page.roster.service, &page.roster.me, String::new());
     let flags = flags.into_iter().map(|(name, is_set)| (name, "gauge", u64::from(is_set)));
     for (name, kind, value) in flags.chain(numbers) {
-        // The library would add `_total` to the name of a counter.
+        // Write the text directly, because the metrics library would append `_total` to counter
+        // names.
         let _ =
             writeln!(text, "# HELP patroni_{name} As in Patroni.\n# TYPE patroni_{name} {kind}");
         let _ = writeln!(text, "patroni_{name}{{scope=\"{scope}\",name=\"{me}\"}} {value}");

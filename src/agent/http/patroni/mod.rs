@@ -1,7 +1,8 @@
-//! The pages of Patroni that monitoring and scripts read, with its field names and meanings.
+//! The Patroni REST endpoints that monitoring tools and scripts read, with Patroni's field names
+//! and meanings.
 //!
-//! These tools take an absent field for "no". So a page that cannot know such a field answers 503, and never
-//! 200. No page shows a secret, because the port has no login.
+//! These tools treat a missing field as "no", so an endpoint that cannot determine such a field
+//! answers 503 instead of 200. No endpoint shows a secret, because the port has no authentication.
 
 pub(super) mod cluster;
 mod config;
@@ -24,24 +25,25 @@ pub use self::instance::instance_json;
 use super::SharedPage;
 use crate::config::HostConfig;
 
-/// Tools parse the version as three numbers, and choose by it how to read the pages. These pages are those of
-/// Patroni 4.0, and no release of it has this number.
+/// The Patroni version to report. Tools parse it to decide how to read the responses. The responses
+/// match Patroni 4.0, and no real release has this number.
 const PATRONI_VERSION: [u32; 3] = [4, 0, 99];
 
-/// The sources of the pages beside the agent's own page.
+/// The data sources and options of the Patroni endpoints, apart from the agent's status page.
 #[derive(Default)]
 pub struct EndpointSources {
-    /// `None`: no node can be asked.
+    /// The client for querying the coordinators. `None` if they cannot be queried.
     coordinators: Option<CoordinatorViewCache>,
     data_dir: PathBuf,
-    /// `/metrics` has Patroni's metrics too.
+    /// True if `/metrics` also includes the `patroni_*` metrics.
     pub has_patroni_metrics: bool,
-    /// The port also speaks TLS.
+    /// The TLS configuration, if the port also accepts HTTPS.
     pub tls: Option<Arc<PublicTls>>,
 }
 
 impl EndpointSources {
-    /// The client connects to a node only for the first request of `/cluster`.
+    /// Builds the sources from the agent's configuration. The client does not connect to a
+    /// coordinator until `/cluster` is first requested.
     pub(crate) fn from_host(
         HostConfig { config, data_dir, .. }: &HostConfig,
         tls: Arc<Tls>,
@@ -106,7 +108,8 @@ async fn get_history(State((page, sources)): PatroniState) -> JsonResponse {
     respond(text.is_some(), history_to_json(&text.unwrap_or_default()))
 }
 
-/// One entry for each earlier timeline: its number, the position at which it ends, and the reason.
+/// Converts a timeline history file to JSON. Each earlier timeline gets an entry with its number,
+/// its end LSN and the reason for the switch.
 fn history_to_json(text: &str) -> Value {
     let entry = |line: &str| {
         let mut fields = line.splitn(3, '\t');

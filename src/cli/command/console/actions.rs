@@ -1,6 +1,8 @@
-//! What the page can change. Each action names the plan that its user saw, and a changed plan is refused.
+//! The changes that the web console can make: switchovers and answers to approval requests. Each
+//! action identifies the plan that the user saw, and is refused if that plan has changed.
 //!
-//! The log refuses an old epoch, an old approval id and an empty reason. The forecast is compared here.
+//! The replicated state machine rejects a stale epoch, a stale approval ID or an empty reason. This
+//! module compares the switchover forecast.
 
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -18,11 +20,11 @@ use crate::render::approval_request;
 #[derive(Deserialize)]
 pub struct SwitchoverTarget {
     service: String,
-    /// Empty: the best candidate.
+    /// The instance to promote. If empty, the best candidate is chosen.
     to: String,
 }
 
-/// The parts of a forecast that an operator agrees to.
+/// The parts of a switchover forecast that the operator confirms.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ConfirmablePlan {
     service: String,
@@ -32,7 +34,7 @@ struct ConfirmablePlan {
     outcome: String,
     takes_writes: bool,
     loss_ms: Option<u64>,
-    /// How the switchover would miss its goal. Empty: it would not.
+    /// Why the switchover would not have the requested result. Empty if it would.
     missed: String,
 }
 
@@ -76,7 +78,8 @@ async fn forecast_switchover(
         let answer = cluster.call("preview the switchover", method::PREVIEW_ROLE_CHANGE, &request);
         let v1::PreviewRoleChangeResponse { forecast, missed, .. } = answer.await?;
         let forecast = forecast.unwrap_or_default();
-        // The best candidate may change until the click, so the plan names one.
+        // Pin the plan to a specific candidate, because the best candidate may change before the
+        // user confirms.
         if let Some(best) =
             forecast.candidates.first().filter(|_| plan.to.is_empty() && missed.is_empty())
         {

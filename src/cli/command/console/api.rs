@@ -1,4 +1,5 @@
-//! The routes that the page calls. They are no public interface: `web/types.d.ts` changes with them.
+//! The HTTP endpoints that the console's web page calls. They are not a public API, and must be
+//! kept in sync with `web/types.d.ts`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +23,14 @@ use crate::command::demo::Playground;
 use crate::command::{notify, recovery};
 use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 
-/// How long viewers share an answer that shows a failover.
+/// Cache lifetime for data that changes quickly during a failover.
 const LIVE_CACHE_TTL: Duration = Duration::from_millis(150);
-/// The same for histories.
+/// Cache lifetime for historical data.
 const HISTORY_CACHE_TTL: Duration = Duration::from_secs(2);
-/// The leader judges each service for a fleet, so each service adds this to the life of that answer.
+/// Extra cache lifetime per service for the list of all services, because the Raft leader must
+/// evaluate each one.
 const CACHE_TTL_PER_SERVICE: Duration = Duration::from_micros(500);
-/// An action has a few names and a reason.
+/// Request size limit. An action contains only a few names and a reason.
 const MAX_BODY_BYTES: usize = 16 << 10;
 
 pub struct Console {
@@ -41,7 +43,7 @@ pub struct Console {
     screens: ResponseCache<Value>,
 }
 
-/// What a screen is about.
+/// Query parameters that identify the service and the item that a screen shows.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ScreenQuery {
@@ -89,7 +91,8 @@ impl Console {
         self.operations.get("", HISTORY_CACHE_TTL, read).await
     }
 
-    /// What each screen shows around itself. It answers without any node too.
+    /// Returns the data shown on every screen, such as the user's identity and service totals. It
+    /// succeeds even if no coordinator is reachable.
     async fn overview(&self) -> Value {
         let fleet = self.fleet().await;
         let unknown = fleet.as_ref().map_or_else(Some, |it| it.health_error.as_ref());
@@ -162,7 +165,8 @@ impl Console {
     }
 }
 
-/// Only the actions of the certificate's role have a route, and only a lab has faults.
+/// Builds the HTTP router. Actions get a route only if the certificate's role permits them, and
+/// fault injection only for a test cluster.
 pub fn router(console: Console) -> Router {
     let mut router = Router::new().route("/api/{screen}", get(screen));
     if console.has_permission(Permission::OperationsRun) {

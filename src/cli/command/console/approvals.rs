@@ -1,4 +1,5 @@
-//! Approval requests, each with the answers that can succeed now, their effects and their risks.
+//! Provides approval requests to the web console, each with the answers that can currently succeed
+//! and their effects and risks.
 
 use regent_rpc::convert::string_enums::{InstanceState, OperationKind, Phase};
 use regent_rpc::method;
@@ -18,7 +19,8 @@ use crate::render::{approval_request, role};
 #[serde(rename_all = "kebab-case")]
 pub enum ApprovalChoice {
     Approve,
-    /// As `regent approve --unproven-fence`.
+    /// Approves without proof that the old primary has stopped, like
+    /// `regent approve --unproven-fence`.
     ApproveUnproven,
     Deny,
 }
@@ -28,11 +30,13 @@ pub struct AnswerOption {
     pub say: ApprovalChoice,
     effect: String,
     risk: String,
-    /// What the approver must make sure of, because Regent will not.
+    /// A statement that the approver must confirm because Regent cannot verify it, such as that the
+    /// old primary is off.
     pub pledge: Option<String>,
 }
 
-/// The open requests, and the granted ones whose approvers can still waive a missing proof.
+/// Returns the operations with an open approval request, plus approved promotions whose approvers
+/// can still waive a missing proof.
 pub async fn awaiting_approval(
     cluster: &ClusterClient,
     service: &str,
@@ -60,7 +64,7 @@ fn is_promotion(row: &v1::Operation) -> bool {
     role::is_role_change(row) || row.kind() == OperationKind::Takeover
 }
 
-/// Whether the request waives no proof.
+/// True if approving the request waives no safety proof.
 fn waives_no_proof(approval: &v1::Approval) -> bool {
     approval_request::effects_without_waiver(approval).is_some()
 }
@@ -116,7 +120,7 @@ pub async fn request(source: SelectedCoordinator, service: &str, id: u64) -> Cli
     }))
 }
 
-/// Where an approver finds the machine of this instance.
+/// Describes an instance's host, address and location, so that an approver can find the machine.
 fn describe_host(explanation: &v1::ExplainResponse, instance: &str) -> Option<String> {
     let address = &explanation.instances.iter().find(|it| it.instance == instance)?.address;
     let place = explanation
@@ -131,7 +135,7 @@ fn describe_host(explanation: &v1::ExplainResponse, instance: &str) -> Option<St
     Some(format!("{host}{address}, in {}/{}", place.region, place.zone))
 }
 
-/// The standbys that the new primary would have.
+/// Describes the standbys that the new primary would have.
 fn describe_remaining_standbys(
     explanation: &v1::ExplainResponse,
     old: &str,

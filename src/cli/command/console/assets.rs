@@ -1,4 +1,5 @@
-//! The files of the page, which are part of the binary. They hold no data, and need no token.
+//! Serves the web console's static files, which are embedded in the binary. They contain no cluster
+//! data, so they need no access token.
 
 use axum::Router;
 use axum::routing::get;
@@ -35,8 +36,8 @@ pub fn is_asset_path(path: &str) -> bool {
     all().any(|(known, _)| known == path)
 }
 
-/// The page for a proxy that strips `prefix`. The browser's address may lack the last slash, so
-/// relative links would leave the prefix.
+/// Returns the index page with `prefix` added to its links, for a reverse proxy that strips the
+/// prefix. Relative links would lose the prefix if the browser's URL has no trailing slash.
 pub fn index_with_prefix(prefix: &str) -> String {
     include_str!("web/index.html")
         .replace("href=\"", &format!("href=\"{prefix}/"))

@@ -1,4 +1,5 @@
-//! Shares one answer among all viewers, so that their number does not change the load on the nodes.
+//! Caches the coordinators' responses for all console viewers, so that more viewers do not add load
+//! on the coordinators.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,14 +9,17 @@ use tokio::time::Instant;
 
 use crate::error::CliResult;
 
-/// Viewers choose the keys. At this number, the answers that no request waits for are dropped.
+/// Number of keys at which entries not in use by a request are evicted. A limit is needed because
+/// viewers choose the keys.
 const MAX_KEYS: usize = 256;
-/// The audit chain records denied calls, and an open tab must not fill it.
+/// How long a permission error is cached. The audit log records every denied call, so an open
+/// browser tab must not retry often.
 const DENIAL_TTL: Duration = Duration::from_secs(60);
-/// The page must recover as soon as the nodes do.
+/// How long other errors are cached. It is short so that the page recovers as soon as the
+/// coordinators do.
 const ERROR_TTL: Duration = Duration::from_millis(200);
 
-/// An answer with the end of its life.
+/// A cached response and its expiry time.
 type CacheSlot<T> = Arc<tokio::sync::Mutex<Option<(Instant, CliResult<Arc<T>>)>>>;
 
 pub struct ResponseCache<T>(parking_lot::Mutex<BTreeMap<String, CacheSlot<T>>>);
@@ -27,8 +31,8 @@ impl<T> Default for ResponseCache<T> {
 }
 
 impl<T> ResponseCache<T> {
-    /// Awaits `fetch`, unless an answer is younger than `life` or on its way. An expired answer is never
-    /// returned in the place of an error.
+    /// Returns the cached or in-flight response for `key`, or else awaits `fetch` and caches a
+    /// successful result for `ttl`. An expired response is never returned in place of an error.
     pub async fn get(
         &self,
         key: &str,

@@ -1,6 +1,8 @@
-//! Follows each node in a task of its own, so that a dead node delays no screen.
+//! Polls each coordinator's status in a separate task, so that a dead coordinator never delays the
+//! web console.
 //!
-//! A read goes to the node with the newest view. It starts again as soon as that is another node.
+//! A read goes to the coordinator with the most recent view of the cluster, and restarts as soon as
+//! a different coordinator has the most recent view.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,35 +19,38 @@ use crate::command::status::gather::CoordinatorStatusReply;
 use crate::connect::{ClusterClient, ConnectionSettings, error_from_status};
 use crate::error::{CliError, CliResult};
 
-/// The pause between two looks at a node, while no read waits.
+/// Interval between status polls of a coordinator while no read is waiting.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while a read waits. An election takes a few times as long.
+/// Interval between status polls while a read is waiting. A leader election takes a few such
+/// intervals.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A node that takes longer for one call counts as silent.
+/// Time limit for one call, after which the coordinator counts as unresponsive.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct CoordinatorMonitor {
     settings: ConnectionSettings,
-    /// By address: the given endpoints, and the members that they name.
+    /// The monitored coordinators by address: the configured endpoints and the cluster members that
+    /// they report.
     known: Mutex<BTreeMap<String, MonitoredCoordinator>>,
     poll_now: Notify,
 }
 
 struct MonitoredCoordinator {
-    /// It has only this node as endpoint.
+    /// A client whose only endpoint is this coordinator.
     client: Arc<ClusterClient>,
     status: CliResult<v1::StatusResponse>,
 }
 
 impl MonitoredCoordinator {
-    /// The highest term wins, because an isolated old leader still believes in itself.
+    /// Returns a sort key for how current this coordinator's view is. The Raft term comes first,
+    /// because a partitioned former leader still considers itself the leader.
     fn rank(&self) -> Option<(u64, bool, bool)> {
         let it = self.status.as_ref().ok()?;
         Some((it.term, it.leader != 0, it.node.as_ref().is_some_and(|node| node.id == it.leader)))
     }
 }
 
-/// The node that is asked, and whether it knows a leader.
+/// The coordinator selected for a read, and whether it knows of a Raft leader.
 #[derive(Clone)]
 pub struct SelectedCoordinator {
     pub cluster: Arc<ClusterClient>,
@@ -53,7 +58,8 @@ pub struct SelectedCoordinator {
 }
 
 impl SelectedCoordinator {
-    /// For calls that only a leader answers. They fail at once without one.
+    /// Returns the client for calls that need a Raft leader, or fails immediately if there is no
+    /// leader.
     pub fn require_leader(&self) -> CliResult<&ClusterClient> {
         match self.has_leader {
             true => Ok(&self.cluster),
@@ -63,7 +69,7 @@ impl SelectedCoordinator {
 }
 
 impl CoordinatorMonitor {
-    /// The tasks run until the process ends.
+    /// Starts a polling task for each configured endpoint. The tasks run until the process exits.
     pub fn start(settings: ConnectionSettings) -> CliResult<Arc<Self>> {
         let nodes = Arc::new(Self { settings, known: Mutex::default(), poll_now: Notify::new() });
         nodes.settings.endpoints.iter().try_for_each(|address| nodes.add(address))?;
@@ -91,7 +97,8 @@ impl CoordinatorMonitor {
         loop {
             let asked = method::STATUS.call(channel.clone(), &v1::StatusRequest {});
             let status = match timeout(CALL_TIMEOUT, asked).await {
-                // The health summaries have the restore windows too, and views are copied often.
+                // Drop the restorable time ranges, because the health summaries also have them and
+                // this status is cloned often.
                 Ok(Ok(it)) => {
                     Ok(v1::StatusResponse { restorable: Default::default(), ..it.into_inner() })
                 }
@@ -115,7 +122,8 @@ impl CoordinatorMonitor {
         }
     }
 
-    /// The last answer of each node. A node that answers under one of two addresses has one view.
+    /// Returns the last status response of each member. A coordinator that is known under two
+    /// addresses appears only once.
     pub fn views(&self, members: &[v1::Member]) -> Vec<CoordinatorStatusReply> {
         let view = |(address, node): (&String, &MonitoredCoordinator)| CoordinatorStatusReply {
             endpoint: address.clone(),
@@ -150,7 +158,7 @@ impl CoordinatorMonitor {
             ))
     }
 
-    /// The newest view.
+    /// Returns the status from the coordinator with the most recent view of the cluster.
     pub fn newest_status(&self) -> CliResult<v1::StatusResponse> {
         self.with_best(|_, status| status.clone())
     }
@@ -166,7 +174,8 @@ impl CoordinatorMonitor {
         source
     }
 
-    /// Runs `call`, which must change nothing.
+    /// Runs `call` against the best coordinator, and restarts it if that choice changes. `call`
+    /// must therefore be read-only.
     pub async fn read<'c, T>(
         &self,
         call: impl Fn(SelectedCoordinator) -> BoxFuture<'c, CliResult<T>>,
@@ -190,7 +199,8 @@ impl CoordinatorMonitor {
         }
     }
 
-    /// Connections for one action, the leader first. Each action needs its own lane of request ids.
+    /// Creates a client for one action, which tries the Raft leader first. Each action needs its
+    /// own client, so that it gets its own sequence of request IDs.
     pub fn client_for_action(&self) -> CliResult<ClusterClient> {
         let mut ranked: Vec<_> =
             self.known.lock().iter().map(|(address, it)| (it.rank(), address.clone())).collect();

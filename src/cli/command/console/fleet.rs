@@ -1,4 +1,5 @@
-//! All services at one moment. The browser gets one page of them, whatever the size of the fleet.
+//! A snapshot of all services for the web console. The browser receives one page of rows at a time,
+//! however many services there are.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,14 +19,15 @@ use crate::error::{CliError, CliResult};
 use crate::render::{health, role};
 
 pub const PAGE_ROWS: usize = 50;
-/// A node answers such a read from its own copy of the log, without a leader.
+/// Read options that accept stale data, so that any coordinator can respond from its local state
+/// without a Raft leader.
 pub const STALE_READ: ReadOptions = ReadOptions { max_age: Some(Duration::from_secs(30 * 86_400)) };
 
-/// The part of a list that a viewer wants.
+/// The filter and page number that a viewer requests for a list.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct PageQuery {
-    /// Each of its words must occur in a row.
+    /// Space-separated search terms, all of which must occur in a row.
     pub filter: String,
     pub page: usize,
 }
@@ -48,9 +50,10 @@ impl PageQuery {
 }
 
 pub struct FleetSnapshot {
-    /// The troubled ones first.
+    /// The health of every service, most severe first.
     services: Vec<v1::ServiceHealth>,
-    /// Why the leader has not judged. The services are then those of one node's log.
+    /// The error, if the Raft leader's health assessment is unavailable. `services` then comes from
+    /// one coordinator's local state.
     pub health_error: Option<CliError>,
     approval_requests: CliResult<Vec<v1::Operation>>,
     pairs: Vec<v1::Pair>,
@@ -95,7 +98,7 @@ impl FleetSnapshot {
         })
     }
 
-    /// A service that takes writes, and has a critical problem.
+    /// Returns a service that still accepts writes but has a critical problem, if there is one.
     fn at_risk(&self) -> Option<&v1::ServiceHealth> {
         let is_critical = |it: &&v1::ServiceHealth| it.severity() == Some(Severity::Critical);
         self.services
@@ -104,7 +107,7 @@ impl FleetSnapshot {
             .find(|it| it.writes() == Some(WriteAvailability::Ok))
     }
 
-    /// The problems of all services without the remarks, the most urgent first.
+    /// Returns the problems of all services, most urgent first, excluding informational notes.
     fn open_problems(&self) -> Vec<(&str, &Problem)> {
         let all = self
             .services
@@ -129,7 +132,7 @@ impl FleetSnapshot {
         }))
     }
 
-    /// `recovery` is sorted by service.
+    /// Returns one page of services as JSON. `recovery` must be sorted by service name.
     pub fn page(&self, page: &PageQuery, recovery: &[v1::Recovery]) -> Value {
         let words = |it: &v1::ServiceHealth| {
             let primary = it.instances.iter().find(|one| one.name == it.primary);
@@ -165,7 +168,8 @@ async fn health_from_local_state(source: &SelectedCoordinator) -> Option<Vec<v1:
     Some(specs.map(|spec| unknown_health(&spec, roles.get(&spec.name))).collect())
 }
 
-/// What the log alone says of a service: its instances and their roles, and nothing of their health.
+/// Builds a service's health summary from the replicated state alone. It lists the instances and
+/// their roles, with all health marked as unknown.
 pub fn unknown_health(spec: &v1::ServiceSpec, role: Option<&v1::Role>) -> v1::ServiceHealth {
     let set = role.and_then(|it| it.set.as_ref());
     let instance = |it: &v1::InstanceSpec| v1::service_health::Instance {
@@ -185,7 +189,7 @@ pub fn unknown_health(spec: &v1::ServiceSpec, role: Option<&v1::Role>) -> v1::Se
     }
 }
 
-/// The summary of `regent status -o json`, with the restore windows.
+/// Returns the same summary as `regent status -o json`, plus the time ranges that can be restored.
 pub fn summary(it: &v1::ServiceHealth) -> Value {
     let mut value = health::as_json(it);
     value["restorable"] = json!(it.restorable.as_ref().map(|known| {

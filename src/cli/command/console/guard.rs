@@ -1,8 +1,9 @@
-//! Admits the requests of the console's own page, and no others.
+//! Ensures that the web console accepts requests only from its own page.
 //!
-//! Each site in the user's browser, and each user of the machine, can reach loopback. The check of `Host`
-//! stops DNS rebinding, that of `Origin` stops other sites, and the token stops other users. The token is no
-//! cookie, because browsers send cookies to each port of a host.
+//! Any website open in the user's browser, and any user of the machine, can reach the loopback
+//! interface. Checking `Host` stops DNS rebinding, checking `Origin` stops other websites, and the
+//! access token stops other users. The token is not a cookie, because browsers send cookies to
+//! every port of a host.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -19,7 +20,7 @@ use super::assets;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::text;
 
-/// 128 bits in hexadecimal.
+/// Minimum length of the access token, equal to 128 bits in hexadecimal.
 const MIN_TOKEN_CHARS: usize = 32;
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     font-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -33,13 +34,13 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
-/// Where a team's proxy publishes the console.
+/// The URL at which a reverse proxy publishes the console.
 #[derive(Clone, Debug)]
 pub struct PublicUrl {
-    /// As a browser writes it: in small letters, and without a default port.
+    /// The origin as a browser sends it: in lower case, and without a default port.
     origin: String,
     host: String,
-    /// Empty, or a path without a slash at its end.
+    /// The URL's path without a trailing slash, which may be empty.
     prefix: String,
 }
 
@@ -72,7 +73,7 @@ fn is_alphanumeric_or(text: &str, marks: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
 }
 
-/// The token of this file, or a random one.
+/// Reads the access token from `file`, or generates a random one if `file` is `None`.
 pub fn load_or_generate_token(file: Option<&Path>) -> CliResult<String> {
     let Some(file) = file else { return Ok(text::hex(&rand::random::<[u8; 20]>())) };
     let what = || format!("cannot use the token in {}", file.display());
@@ -90,12 +91,13 @@ pub fn load_or_generate_token(file: Option<&Path>) -> CliResult<String> {
 
 pub struct ConsoleAccessGuard {
     pub token: String,
-    /// With it, the console is read-only.
+    /// The console's URL behind a reverse proxy. If it is set, the console is read-only.
     pub public: Option<PublicUrl>,
 }
 
 impl ConsoleAccessGuard {
-    /// Guards each route. They exist below the prefix too, because a proxy may or may not strip it.
+    /// Wraps every route in the access checks. Routes are also served under the public URL's
+    /// prefix, because a proxy may or may not strip it.
     pub fn protect(self, mut router: Router) -> Router {
         if !self.prefix().is_empty() {
             let home = format!("{}/", self.prefix());
@@ -119,7 +121,7 @@ impl ConsoleAccessGuard {
     ) -> Option<(StatusCode, &'static str)> {
         let header = |name: &str| headers.get(name).map(|it| it.to_str().unwrap_or_default());
         let (host, public) = (header("host").unwrap_or_default(), self.public.as_ref());
-        // Any port will do, because a tunnel may have another one.
+        // Accept any port, because a tunnel may expose the console on a different one.
         let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
         let name = name.map_or(host, |(name, _)| name);
         let is_local = matches!(name, "127.0.0.1" | "localhost" | "[::1]");
@@ -155,7 +157,7 @@ impl ConsoleAccessGuard {
     }
 }
 
-/// The time of the comparison does not depend on where the texts differ.
+/// Compares two tokens in a time that does not depend on where they differ.
 fn constant_time_eq(given: &str, token: &str) -> bool {
     let differences =
         given.bytes().zip(token.bytes()).fold(0, |all, (a, b)| black_box(all | (a ^ b)));

@@ -1,10 +1,12 @@
-//! `regent console`: a web page on loopback, with the caller's certificate behind it (docs/console.md).
+//! Implements `regent console`, a web console on the loopback interface that calls the cluster with
+//! the user's certificate (see `docs/console.md`).
 //!
-//! The page in `web` polls the JSON of `api`. It shows the leader's judgement, and has none of its own.
+//! The page in `web` polls the JSON endpoints in `api`. It displays the Raft leader's assessment of
+//! health, and makes none of its own.
 //!
-//! - `guard` admits requests, and `assets` has the files of the page.
-//! - `nodes` chooses the node that is asked, and `cache` shares its answers among the viewers.
-//! - `fleet`, `screens` and `approvals` read. `actions` writes.
+//! - `guard` authenticates requests, and `assets` serves the static files.
+//! - `nodes` selects the coordinator to query, and `cache` shares responses among viewers.
+//! - `fleet`, `screens` and `approvals` read from the cluster, and `actions` changes it.
 
 mod actions;
 mod api;
@@ -57,7 +59,7 @@ pub struct Args {
     pub token_file: Option<PathBuf>,
 }
 
-/// Runs it.
+/// Serves the console until a shutdown signal arrives.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let (settings, mut stop) =
         (ConnectionSettings::resolve(&context.globals)?, ShutdownSignals::listen()?);
@@ -93,7 +95,8 @@ async fn serve(
     let listener = TcpListener::bind(requested_address).await.or_usage(what)?;
     let address = listener.local_addr().or_internal(what)?;
     let base = guard.public.as_ref().map_or_else(|| format!("http://{address}"), PublicUrl::base);
-    // A token that outlives this process must not reach a journal.
+    // Do not print a token that comes from a file, because it outlives this process and could end
+    // up in a log.
     let token = if args.token_file.is_some() { "TOKEN" } else { &guard.token };
     let url = format!("{base}/#token={token}");
     context.out.print(

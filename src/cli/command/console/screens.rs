@@ -1,4 +1,5 @@
-//! The data of each screen, in the JSON of the verb that shows the same on a terminal.
+//! Fetches the data for each screen of the web console, in the same JSON format as the
+//! corresponding CLI command.
 
 use std::cmp::Reverse;
 
@@ -17,15 +18,16 @@ use crate::connect::ClusterClient;
 use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::render::{drill, json, role};
 
-/// The period of the recovery figures, as in `regent slo report`.
+/// Number of days covered by the recovery statistics, as in `regent slo report`.
 pub const SLO_PERIOD_DAYS: u32 = 30;
-/// The screen of a service lists so many operations.
+/// Number of operations listed on a service's screen.
 const RECENT_OPERATIONS: usize = 5;
 
-/// `unknown` says why no leader has judged the services.
+/// Returns the coordinators' status as JSON, or `None` if none is reachable. `unknown` is the error
+/// from fetching the services' health, if that failed.
 pub fn coordinators(nodes: &CoordinatorMonitor, unknown: Option<&CliError>) -> Option<Value> {
     let mut newest_view = nodes.newest_status().ok()?;
-    // A node that has just lost its majority still names a leader for some seconds.
+    // A coordinator that has just lost its majority still reports a leader for a few seconds.
     if unknown.is_some_and(|why| why.kind == CliErrorKind::Unreachable) {
         newest_view.leader = 0;
     }
@@ -87,7 +89,8 @@ pub async fn service(source: SelectedCoordinator, name: &str) -> CliResult<Value
     Ok(value)
 }
 
-/// The operations of one service or of all: those under way, and then the newest.
+/// Returns the operations of one service, or of all if `service` is empty. Running operations come
+/// first, then the others from newest to oldest.
 pub async fn operations(
     cluster: &ClusterClient,
     service: &str,
@@ -125,7 +128,8 @@ pub async fn report(source: SelectedCoordinator, service: &str, id: u64) -> CliR
     Ok(json!({ "html": page.html(), "md": page.markdown(), "json": page.json().to_string() }))
 }
 
-/// The services that have missed a target come first.
+/// Returns one page of per-service recovery statistics, starting with the services that missed a
+/// target.
 pub fn recovery_page(all: &[v1::Recovery], page: &PageQuery) -> Value {
     let mut rows = Vec::from_iter(all);
     rows.sort_by_key(|it| {
@@ -153,7 +157,8 @@ pub async fn recovery(source: SelectedCoordinator, service: &str) -> CliResult<V
 }
 
 pub async fn routes(source: SelectedCoordinator, service: &str) -> CliResult<Value> {
-    // The list waits for silent nodes, so the routes are read after it.
+    // Read the routes last so that they are fresh, because listing the routers waits for
+    // unresponsive coordinators.
     let followers = routes::list_routers(&source.cluster, service).await?;
     let table = routes::resolve(&source.cluster, service, None).await?.routes.unwrap_or_default();
     let router = |it: &v1::Router| {
@@ -170,7 +175,8 @@ pub async fn routes(source: SelectedCoordinator, service: &str) -> CliResult<Val
     }))
 }
 
-/// One page of records, backwards from number `newest`. 0 names the head of the chain.
+/// Returns one page of audit records, going backwards from record number `newest`. 0 selects the
+/// latest record.
 pub async fn audit(source: SelectedCoordinator, newest: u64) -> CliResult<Value> {
     let rows = PAGE_ROWS as u64;
     let request = match newest {
@@ -187,7 +193,7 @@ pub async fn audit(source: SelectedCoordinator, newest: u64) -> CliResult<Value>
         Ok(())
     };
     crate::audit::stream(&source.cluster, request, each).await?;
-    // A node answers with later records where it has deleted or lost the requested ones.
+    // A coordinator returns later records if it has deleted or lost the requested ones.
     records.retain(|record| newest == 0 || record.number <= newest);
     Ok(records.iter().rev().map(json::audit).collect())
 }

@@ -1,4 +1,5 @@
-//! The guard over real HTTP, and the parts that need no cluster. `tests/console` drives the page.
+//! Tests the web console's access control over real HTTP, and its other parts that need no cluster.
+//! The page itself is tested in `tests/console`.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The configuration files of a new cluster, as text with comments for the people who edit them later.
+//! Generates the text of a new cluster's configuration files, including comments for the operators
+//! who edit them later.
 
 use std::net::SocketAddr;
 
@@ -144,7 +145,8 @@ ca = "/etc/regent/bundle.crt"
     )
 }
 
-/// New users for Valkey: the files that each of its hosts gets, and the password of the clients.
+/// Generates Valkey users with random passwords. Returns the name and contents of each file for the
+/// hosts, and the application's password.
 pub fn generate_valkey_credentials() -> ([(&'static str, String); 3], String) {
     let [own, replication, app] =
         [32; 3].map(|length| Alphanumeric.sample_string(&mut rand::rng(), length));
@@ -160,7 +162,7 @@ user app on >{app} ~* &* +@all -@admin
 }
 
 pub fn declaration(layout: &DeploymentLayout, service: &DeployedService) -> String {
-    // The profile "wan" allows no lease below 5,112 ms.
+    // The "wan" timing profile requires a lease TTL of at least 5,112 ms.
     let ttl_ms = if layout.spans_regions() { 6_000 } else { 3_000 };
     let mut text = format!(
         "# `regent services template` shows all other keys.\nname = \"{}\"\n",

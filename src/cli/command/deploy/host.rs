@@ -1,12 +1,14 @@
-//! One host of the list.
+//! Parses a host argument of `regent deploy`, written as `NAME=IP`, `NAME=IP@ZONE` or
+//! `NAME=IP@REGION/ZONE`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// One machine.
+/// A machine in the new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeployHost {
-    /// Also the name of its folder and of its instance, and a name in its certificates.
+    /// The host name. It is also used for the host's output directory, its instance and its
+    /// certificates.
     pub name: String,
     pub ip: IpAddr,
     pub region: String,

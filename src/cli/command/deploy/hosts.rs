@@ -1,4 +1,5 @@
-//! The list of hosts of a new cluster, read and checked.
+//! Validates the options of `regent deploy`, and determines which hosts run coordinators and which
+//! run database instances.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -61,7 +62,7 @@ pub struct Args {
 }
 
 impl Args {
-    /// An option that is given counts before Patroni's files.
+    /// Fills in options that were not given on the command line from the Patroni files.
     fn apply_patroni_defaults(&mut self, files: &PatroniFiles) -> CliResult {
         if self.service.is_none() {
             let scope = files.common_value("scope")?.map(str::parse::<ServiceName>).transpose();
@@ -80,7 +81,7 @@ impl Args {
     }
 }
 
-/// The database.
+/// The database service to deploy, and the hosts of its instances.
 pub struct DeployedService {
     pub name: ServiceName,
     pub is_valkey: bool,
@@ -89,19 +90,19 @@ pub struct DeployedService {
     pub port: u16,
 }
 
-/// What runs where.
+/// The validated description of the new cluster, including what runs on each host.
 pub struct DeploymentLayout {
     pub cluster: String,
     pub trust_domain: String,
     pub admin: String,
-    /// In the order of their ids.
+    /// The coordinators' hosts, in the order of their IDs.
     pub nodes: Vec<DeployHost>,
     pub service: Option<DeployedService>,
     pub patroni: Option<PatroniFiles>,
 }
 
 impl DeploymentLayout {
-    /// Reports all mistakes at once.
+    /// Validates the options and builds the layout. The error lists all problems at once.
     pub fn from_args(mut args: Args, trust_domain: Option<String>) -> CliResult<Self> {
         let patroni =
             (!args.patroni.is_empty()).then(|| PatroniFiles::read(&args.patroni)).transpose()?;
@@ -168,7 +169,7 @@ impl DeploymentLayout {
         Ok(Self { cluster, trust_domain, admin: args.admin, nodes, service, patroni })
     }
 
-    /// Each host once.
+    /// Iterates over all coordinator and database hosts, without duplicates.
     pub fn hosts(&self) -> impl Iterator<Item = &DeployHost> {
         let others = self.service.iter().flat_map(|it| &it.hosts);
         self.nodes.iter().chain(others.filter(|host| !self.nodes.contains(host)))
@@ -182,7 +183,7 @@ impl DeploymentLayout {
         self.nodes.iter().position(|it| it == host).map(|at| at + 1)
     }
 
-    /// Whether the nodes need the timing for long distances.
+    /// True if the coordinators are in more than one region, and so need the `wan` timing profile.
     pub fn spans_regions(&self) -> bool {
         self.nodes.iter().any(|it| it.region != self.nodes[0].region)
     }

@@ -1,7 +1,8 @@
-//! `regent deploy`: the certificates, configuration files and units of a new cluster, in a directory.
+//! Implements `regent deploy`, which generates the certificates, configuration files and systemd
+//! units for a new cluster in a local directory.
 //!
-//! It reaches no host. It never writes into a directory that exists: a second run with another list would
-//! give the id of a node to another host.
+//! The command contacts no host. It refuses to write into an existing directory, because a second
+//! run with a different host list could assign a coordinator's ID to another host.
 
 mod files;
 mod host;
@@ -28,7 +29,7 @@ const INSTALL_SCRIPT: &str = include_str!("../../../../deploy/host/install");
 const NODE_UNIT: &str = include_str!("../../../../deploy/systemd/regent.service");
 const AGENT_UNIT: &str = include_str!("../../../../deploy/systemd/regent-agent.service");
 
-/// Writes the directory, or nothing.
+/// Generates the deployment directory, and removes it again if generation fails.
 pub fn run(context: &CommandContext, args: Args) -> CliResult {
     let dir = args.dir.clone();
     let layout = DeploymentLayout::from_args(args, context.globals.trust_domain.clone())?;
@@ -89,12 +90,13 @@ fn create_deployment_dir(
         }
     })?;
     write_deployment_files(layout, dir).inspect_err(|_| {
-        // The first error is the one that matters.
+        // Ignore a cleanup failure, because the original error matters more.
         let _ = fs::remove_dir_all(dir);
     })
 }
 
-/// Writes the declaration, with the settings of Patroni if its files are given.
+/// Writes the service declaration, including the settings imported from Patroni if its files were
+/// given.
 fn write_declaration(layout: &DeploymentLayout, dir: &Path) -> CliResult<Option<PatroniImport>> {
     let Some(service) = &layout.service else { return Ok(None) };
     let usual = files::declaration(layout, service);
@@ -167,7 +169,8 @@ fn write(path: &Path, text: &str) -> CliResult {
     fs::write(path, text).or_internal(|| format!("cannot write {}", path.display()))
 }
 
-/// The directory is private, and the mode protects the copies of the file.
+/// Writes a file with mode 0600. The directory is already private, but the mode also protects
+/// copies of the file.
 fn write_secret(path: &Path, text: &str) -> CliResult {
     write(path, text)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))

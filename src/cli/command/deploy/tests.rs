@@ -1,4 +1,4 @@
-//! What `deploy` writes is what nodes, agents and clients read.
+//! Tests that coordinators, agents and clients can read the files that `deploy` generates.
 
 use std::path::PathBuf;
 

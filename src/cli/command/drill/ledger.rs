@@ -1,14 +1,14 @@
-//! What a probe remembers of its writes, and the figures that follow from that. Times are milliseconds since
-//! the probe began.
+//! Records the test writes of a drill's probe client, and computes downtime, error rate and data
+//! loss from them. Times are in milliseconds since the probe started.
 
 use std::collections::BTreeSet;
 
 use regent_core::drill::{DrillMeasurements, LostRows};
 
-/// The share of failed writes is taken over this time.
+/// Length of the sliding window over which the write error rate is computed.
 const ERROR_WINDOW_MS: u64 = 60_000;
 
-/// One write. Its time reaches from the end of the write before to its own end.
+/// One test write. Its interval runs from the end of the previous write to its own end.
 #[derive(Clone, Copy, Debug)]
 struct ProbeWrite {
     number: u64,
@@ -17,7 +17,7 @@ struct ProbeWrite {
     is_acked: bool,
 }
 
-/// The writes that count.
+/// The test writes that count toward a drill's measurements.
 #[derive(Debug, Default)]
 pub struct ProbeWriteLog {
     writes: Vec<ProbeWrite>,
@@ -26,7 +26,7 @@ pub struct ProbeWriteLog {
 }
 
 impl ProbeWriteLog {
-    /// A write has ended.
+    /// Records the outcome of a finished write.
     pub fn record_write(&mut self, number: u64, now_ms: u64, outcome: Result<(), String>) {
         let from_ms = self.writes.last().map_or(self.since_ms, |last| last.until_ms);
         self.writes.push(ProbeWrite {
@@ -38,7 +38,7 @@ impl ProbeWriteLog {
         self.last_error = outcome.err().unwrap_or_default();
     }
 
-    /// The drill had not started by then, so what came before is no part of it.
+    /// Discards the writes that ended by `ms`, because the drill had not started yet.
     pub fn count_from(&mut self, ms: u64) {
         self.writes.retain(|write| write.until_ms > ms);
         self.since_ms = ms;
@@ -48,7 +48,8 @@ impl ProbeWriteLog {
         self.writes.iter().filter(|write| write.is_acked)
     }
 
-    /// The figures at this time. A gap that still lasts counts too.
+    /// Computes the measurements as of `now_ms`. An ongoing outage counts toward the longest gap
+    /// between writes.
     pub fn measured(&self, now_ms: u64) -> DrillMeasurements {
         let ends = || self.acked().map(|write| write.until_ms);
         let gaps = [self.since_ms].into_iter().chain(ends()).zip(ends().chain([now_ms]));
@@ -70,7 +71,8 @@ impl ProbeWriteLog {
         }
     }
 
-    /// The acknowledged rows that are not among `there`.
+    /// Counts the acknowledged rows that are missing from `present_rows`, and the longest time span
+    /// that they cover.
     pub fn lost_writes(&self, present_rows: &BTreeSet<u64>) -> LostRows {
         let (mut lost, mut since) = (LostRows::default(), None);
         for write in self.acked() {

@@ -1,4 +1,5 @@
-//! `regent drill`: rehearses a disaster, and shows the reports.
+//! Implements `regent drill`, which runs and schedules disaster recovery drills and shows their
+//! reports.
 
 mod ledger;
 mod probe;
@@ -69,7 +70,6 @@ pub enum Verb {
     Template,
 }
 
-/// Runs a verb of `drill`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Run(args) => run::run(context, args).await?,
@@ -133,14 +133,15 @@ fn check_writable(file: &Path) -> CliResult {
     opened.map(drop).or_usage(|| format!("cannot write {}", file.display()))
 }
 
-/// Writes the report to `file`, and prints it. The file is first, since a closed pipe ends the program.
+/// Writes the drill's report to `file` and prints it. The file is written first, because a closed
+/// stdout pipe exits the program.
 async fn output_report(
     context: &CommandContext,
     cluster: &ClusterClient,
     drill: &v1::Drill,
     file: Option<&Path>,
 ) -> CliResult {
-    // The report is of use without the earlier runs too.
+    // Ignore a failure to list the earlier runs, because the report is still useful without them.
     let all = list(cluster, drill.plan.as_ref().map_or("", |plan| &plan.service)).await;
     let page = render::report_with_history(
         drill,

@@ -1,4 +1,5 @@
-//! The probe of a drill: a client that writes numbered rows through the routes, and counts them in the end.
+//! The probe of a drill: a client that writes numbered rows through the service's write route, and
+//! checks at the end which rows survived.
 
 use std::time::{Duration, Instant};
 
@@ -12,23 +13,25 @@ use super::target::{ProbeTarget, TargetSession};
 use crate::command::routes::follow::{RouteFollower, RouteSubscription};
 use crate::connect::ClusterClient;
 
-/// Between two writes: the precision of both figures.
+/// Pause between two writes, which determines the precision of the measured RTO and RPO.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// A write that takes longer has failed, and the next one gets a new session.
+/// Time after which a write counts as failed. The next write opens a new session.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// One try to read all rows.
+/// Time limit for one attempt to read back all rows.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One run's probe.
+/// The client that makes the test writes for one drill run.
 pub struct DrillProbe {
     target: ProbeTarget,
-    /// Names the probe, and its rows.
+    /// Random ID that identifies this probe and the rows that it writes.
     pub run_id: u32,
     began: Instant,
     ledger: Mutex<ProbeWriteLog>,
-    /// The write route; empty: where the connection string says; `None`: it is closed.
+    /// Address to write to. An empty string means the host in the connection string, and `None`
+    /// means that the write route is closed.
     route: watch::Sender<Option<String>>,
-    /// When it stopped writing, and what it has counted since.
+    /// The time in milliseconds at which writing stopped, and the lost rows once they are counted.
+    /// `None` while the probe is still writing.
     end: Mutex<Option<(u64, Option<LostRows>)>>,
 }
 
@@ -49,7 +52,7 @@ impl DrillProbe {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// As [`Ledger::count_from`].
+    /// Discards the writes that ended by `ms`, because the drill had not started yet.
     pub fn count_from(&self, ms: u64) {
         self.ledger.lock().count_from(ms);
     }
@@ -59,7 +62,8 @@ impl DrillProbe {
         DrillMeasurements { lost, ..self.ledger.lock().measured(ms) }
     }
 
-    /// Follows the write route as a load balancer does. The last route stays while no node answers.
+    /// Tracks the service's write route as a load balancer would. The last known route is kept
+    /// while no coordinator responds.
     pub async fn follow_routes(&self, cluster: &ClusterClient, service: &str) {
         let mut follower = RouteFollower::new(
             cluster,
@@ -85,7 +89,8 @@ impl DrillProbe {
         self.target.open(route, self.run_id).await
     }
 
-    /// Writes until a row is acknowledged after `is_over`, so that the last gap is whole. Then it counts.
+    /// Writes rows until one is acknowledged after `is_over` returns true, so that the last outage
+    /// is measured in full. Then counts the lost rows.
     pub async fn write_and_count(&self, is_over: impl Fn() -> bool) {
         let (mut session, mut route, mut has_table) = (None, self.route.subscribe(), false);
         let mut number = 0;
@@ -131,7 +136,7 @@ impl DrillProbe {
         }
     }
 
-    /// Rows that stay are deleted by a later drill, so a failure is no error.
+    /// Deletes the probe's rows. Failure is ignored, because a later drill deletes any leftovers.
     pub async fn delete_rows(&self) {
         let _ = timeout(WRITE_TIMEOUT, async { self.open().await.ok()?.clean().await }).await;
     }

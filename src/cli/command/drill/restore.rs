@@ -1,5 +1,6 @@
-//! The step `restore` of a drill. It runs on this host, by a recipe of this host's own file: a drill's plan
-//! may come from anywhere, and a program or a query in it would run with the rights of the database.
+//! Runs the `restore` step of a drill on this host. The backup program and check queries come from
+//! a local recipe file instead of the drill plan, because a plan may come from anywhere and they
+//! run with the database's privileges.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,7 @@ struct RecipeCheckQuery {
     sql: String,
 }
 
-/// The recipe `name` of a file, for the archive of `service`.
+/// Loads the recipe called `name` from `file`, for restoring the backup archive of `service`.
 pub fn load_recipe(file: Option<&Path>, name: &str, service: &str) -> CliResult<RestoreDrillSpec> {
     let file = file.ok_or_else(|| {
         CliError::usage("a drill that restores a backup needs a recipe file")
@@ -63,7 +64,8 @@ pub fn load_recipe(file: Option<&Path>, name: &str, service: &str) -> CliResult<
     })
 }
 
-/// Restores, and leaves the figures in `measured`: its time as the gap, and the age of the data as the loss.
+/// Runs the restore and stores the results in `measured`. The restore's duration is reported as
+/// downtime, and the age of the restored data as data loss.
 pub async fn run(
     context: &CommandContext,
     recipe: &RestoreDrillSpec,

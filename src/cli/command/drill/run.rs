@@ -1,5 +1,6 @@
-//! `regent drill run`: asks for the drill, and is its probe. The leader takes the steps and the way home, so
-//! nothing here is needed to get home.
+//! Implements `regent drill run`, which requests a drill and acts as its probe, the client that
+//! measures downtime and data loss. The Raft leader runs the steps and switches back to the
+//! original primary, even if this command dies.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,11 +27,12 @@ use crate::declare;
 use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 use crate::level::{connect_for_drills, require_level};
 
-/// Between two reports of the probe.
+/// Interval between the probe's reports to the coordinators.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that takes longer for a report is left for the next one, long before the probe counts as silent.
+/// Time limit for one report. It is short so that the probe tries another coordinator long before
+/// it is considered unresponsive.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The command ends when no node has answered for this long.
+/// The command gives up when no coordinator has responded for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of `drill run`.
@@ -101,7 +103,8 @@ impl ProbeHostArgs {
         })
     }
 
-    /// The recipe of a plan that restores a backup.
+    /// Loads the recipe for the plan's restore step, or returns `None` if the plan has no such
+    /// step.
     pub fn recipe(&self, plan: &v1::DrillPlan) -> CliResult<Option<RestoreDrillSpec>> {
         let restore = plan.steps.iter().find(|step| step.action() == DrillAction::Restore);
         let recipe = restore
@@ -109,7 +112,7 @@ impl ProbeHostArgs {
         recipe.transpose()
     }
 
-    /// The probe's way into a service.
+    /// Determines how the probe connects to the service, depending on the service's engine.
     pub async fn target(&self, cluster: &ClusterClient, service: &str) -> CliResult<ProbeTarget> {
         Ok(match crate::command::work::fetch_engine(cluster, service).await? {
             Engine::Exec => ProbeTarget::Port,
@@ -174,7 +177,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     })
 }
 
-/// Asks for the drill, and measures it until it is over. It only follows a drill that another probe measures.
+/// Requests the drill and measures it until it ends. If another probe already measures the drill,
+/// only follows its progress.
 pub async fn start_and_measure(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -234,7 +238,8 @@ pub async fn start_and_measure(
     Ok(drill)
 }
 
-/// Follows the drill until it is over. A slow answer about its waits must not delay the probe's reports.
+/// Follows the drill until it ends. What the drill is waiting for is polled concurrently, so that a
+/// slow response cannot delay the probe's reports.
 async fn follow(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -249,7 +254,8 @@ async fn follow(
     }
 }
 
-/// Reports the probe's figures, or only looks, until the drill is over.
+/// Polls the drill until it ends, sending the probe's measurements with each poll if `figures` is
+/// given.
 async fn follow_steps(
     context: &CommandContext,
     cluster: &ClusterClient,

@@ -1,4 +1,5 @@
-//! `regent drill add`, and `regent drill probe`: the service that runs each declared drill when it is due.
+//! Implements `regent drill add`, which schedules a drill, and `regent drill probe`, the daemon
+//! that runs each scheduled drill when it is due.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,9 +17,9 @@ use crate::context::{CommandContext, ShutdownSignals};
 use crate::error::{CliError, CliResult};
 use crate::level::{connect_for_drills, require_level};
 
-/// Between two looks at the schedules.
+/// Interval between polls of the drill schedules.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A drill that did not start is asked for again after this long, while its window is open.
+/// Delay before a drill that did not start is requested again, while its time window is open.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Options of `drill add`.
@@ -89,7 +90,7 @@ pub async fn add(context: &CommandContext, args: AddArgs) -> CliResult {
     Ok(())
 }
 
-/// The schedules in force; `service` is empty for all.
+/// Returns the active drill schedules of `service`, or of all services if `service` is empty.
 pub async fn list(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::Window>> {
     let mut all = windows::list(cluster, None).await?;
     let is_meant = |plan: &v1::DrillPlan| service.is_empty() || plan.service == service;
@@ -105,7 +106,8 @@ pub async fn probe(context: &CommandContext, args: ProbeArgs) -> CliResult {
     args.host.login()?;
     let (cluster, mut stop) =
         (connect_for_drills(context, "drill").await?, ShutdownSignals::listen()?);
-    // A mistyped service would wait for ever.
+    // Check that the service exists, because the command would otherwise wait forever on a mistyped
+    // name.
     let request =
         v1::ShowRecoveryRequest { service: args.service.clone(), days: 1, ..Default::default() };
     cluster.call("find the service", method::SHOW_RECOVERY, &request).await?;
@@ -135,7 +137,8 @@ pub async fn probe(context: &CommandContext, args: ProbeArgs) -> CliResult {
     Ok(())
 }
 
-/// `asked` has the time at which each schedule was last asked for.
+/// Runs each drill whose time window is open. `last_attempts` records when each schedule was last
+/// attempted.
 async fn run_due(
     context: &CommandContext,
     cluster: &ClusterClient,

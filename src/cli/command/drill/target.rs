@@ -1,7 +1,9 @@
-//! The writes of a probe, for each engine.
+//! Sends the numbered test writes of a failover drill to the service, in the form that its engine
+//! needs.
 //!
-//! A database behind a driver gets one key, whose value lists the numbers that it has: `[[0,120],[125,300]]`.
-//! Each write extends the value that the server has, so lost writes leave a gap.
+//! A driver-managed database gets one key, whose value lists the ranges of write numbers that it
+//! has stored: `[[0,120],[125,300]]`. Each write extends the value that the server currently has,
+//! so lost writes leave a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,18 +14,20 @@ use regent_driver::DriverClient;
 use regent_engine::postgres::probe_table::{self, DsnLogin};
 use serde_json::{Value, json};
 
-/// A read and a write fit into the time of one write of the probe.
+/// Timeout of one driver call. It is short enough that a read plus a write fits into the time
+/// allowed for one test write.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The way into a service.
+/// How the drill's test client connects to the service under test.
 pub enum ProbeTarget {
     Postgres(Box<DsnLogin>),
     Driver(DriverPool),
-    /// A program has no data, so an accepted connection counts as a write.
+    /// A program that stores no data. An accepted TCP connection counts as a successful write.
     Port,
 }
 
-/// One driver process for each address, so that a frozen server holds up no write to its successor.
+/// Runs one driver process per server address, so that a frozen server cannot delay writes to the
+/// next primary.
 pub struct DriverPool {
     pub command: Vec<String>,
     pub settings: Value,
@@ -31,7 +35,7 @@ pub struct DriverPool {
     pub clients: Mutex<BTreeMap<String, Arc<DriverClient>>>,
 }
 
-/// A session with one instance.
+/// The test client's session with one database instance.
 pub enum TargetSession {
     Table(probe_table::ProbeSession),
     Key(Arc<DriverClient>, String),
@@ -39,7 +43,8 @@ pub enum TargetSession {
 }
 
 impl ProbeTarget {
-    /// Whether the probe ignores the routes.
+    /// Returns true if the connection string specifies its own hosts, so that the test client
+    /// ignores Regent's routes.
     pub fn has_explicit_hosts(&self) -> bool {
         matches!(self, Self::Postgres(login) if login.has_hosts())
     }
@@ -93,7 +98,8 @@ impl TargetSession {
         }
     }
 
-    /// The numbers that the service has, after the probe's writes up to `last`.
+    /// Returns the numbers of the test writes that the service has stored, or `None` if they cannot
+    /// be read. `last` is the number of the last write sent.
     pub async fn stored_numbers(&self, last: u64) -> Option<BTreeSet<u64>> {
         let spans = match self {
             Self::Table(table) => return table.row_numbers().await.ok(),

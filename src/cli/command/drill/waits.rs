@@ -1,4 +1,5 @@
-//! Tells the operator what a drill is waiting for.
+//! Polls the Raft leader during a failover drill, and shows the operator what the drill is waiting
+//! for.
 
 use std::time::Duration;
 
@@ -8,10 +9,11 @@ use regent_rpc::pb::v1::ShowDrillRequest;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 
-/// The interval between two questions, and the timeout of each.
+/// Interval between two requests to the Raft leader, and also the timeout of each request.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Asks the leader. The text is empty if the drill is not waiting, or if the leader does not answer.
+/// Fetches the reason why the drill is waiting. The text is empty if the drill is not waiting, or
+/// if the Raft leader does not answer.
 pub async fn fetch_wait_reason(cluster: &ClusterClient, id: u64) -> String {
     let request = ShowDrillRequest { id, explains: true };
     let call = cluster.call("find out what the drill is waiting for", method::SHOW_DRILL, &request);
@@ -19,7 +21,8 @@ pub async fn fetch_wait_reason(cluster: &ClusterClient, id: u64) -> String {
     answer.and_then(|it| it.drill).map(|it| it.waiting_for).unwrap_or_default()
 }
 
-/// Prints each reason that two answers in a row give, because every step has short waits. Never returns.
+/// Prints why the drill is waiting, and never returns. A reason is printed only after two
+/// consecutive polls return it, because every step has short waits.
 pub async fn print_wait_reasons(context: &CommandContext, cluster: &ClusterClient, id: u64) {
     let (mut previous, mut printed) = (String::new(), String::new());
     loop {
@@ -34,7 +37,8 @@ pub async fn print_wait_reasons(context: &CommandContext, cluster: &ClusterClien
     }
 }
 
-/// A figure such as a lag changes with every answer. The digits of a name such as `pg2` are kept.
+/// Removes words that start with a digit, because a figure such as the replication lag changes with
+/// every poll. Names such as `pg2` are kept.
 fn without_figures(text: &str) -> String {
     text.split(' ').filter(|word| !word.starts_with(|c: char| c.is_ascii_digit())).collect()
 }

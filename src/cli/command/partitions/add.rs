@@ -1,4 +1,5 @@
-//! `regent partitions add`: installs the guards in both sites, and waits until they stream.
+//! Implements `regent partitions add`. It installs the write guards at both sites (the two halves
+//! of an active-active pair), and waits until the sites replicate to each other.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// One for a refill under way, one for each stuck stream, and one for rows that differ.
+/// Maximum number of repair passes: one for a reload already in progress, one for each of the two
+/// replication streams if it is stuck, and one for rows that differ.
 const MAX_PASSES: usize = 4;
 
 /// Options of `partitions add`.
@@ -84,7 +86,8 @@ fn login(
     Ok(Some((login, site.primary.clone())))
 }
 
-/// One pass over both sites, with the pair as it was before.
+/// Runs the setup once on both sites. Returns the pair's state from before the run, and what the
+/// run changed.
 async fn run_setup_pass(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -115,7 +118,8 @@ async fn run_setup_pass(
     Ok((pair, added))
 }
 
-/// Refills the sites that a migration has left different, until their rows are equal. Returns these sites.
+/// Reloads sites whose rows differ after a schema migration, until both sites match. Returns the
+/// names of the reloaded sites.
 async fn reload_diverged_sites(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -138,7 +142,7 @@ async fn reload_diverged_sites(
         context.out.note(&why);
         for site in sites_to_refill.iter().map(|side| &pair.sites[*side as usize].name) {
             context.out.note(&format!("{site} is reloading the other site's partitions"));
-            // The cause names tables, and so can be longer than a reason may be.
+            // `why` lists table names, so it can exceed the length limit of an audit reason.
             let reason = format!("after a migration, {why}").chars().take(200).collect();
             send_site_request(
                 context,
@@ -163,7 +167,7 @@ pub(super) async fn run(
     let refilled =
         reload_diverged_sites(context, cluster, &args, added.pending_sync.take()).await?;
     if !args.no_wait && pair.sites.iter().all(|site| site.state() != SiteState::Lost) {
-        // The log hears of a dropped subscription only a moment later.
+        // The coordinators learn of a dropped subscription only after a short delay.
         let refills = added
             .site_to_refill
             .filter(|side| pair.sites[*side as usize].state() == SiteState::Streaming);
@@ -190,12 +194,13 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// What the command waits for.
+/// The state of the active-active pair that the command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WaitCondition {
-    /// Both sites stream.
+    /// Neither site is still reloading its data.
     Streams,
-    /// A hand-over could begin. `refills` is a site that must be seen to stop streaming first.
+    /// The pair is ready to hand over partitions. If `refills` is set, that site must first be seen
+    /// to stop streaming.
     HandOvers { refills: Option<PairSide> },
 }
 
@@ -216,7 +221,7 @@ async fn wait(
             pair.sites.get(*side as usize).is_none_or(|site| site.state() != SiteState::Streaming)
         });
         let is_there = match awaited {
-            // The next pass finds a stream that is stalled too.
+            // A stalled stream need not be detected here, because the next setup pass finds it.
             WaitCondition::Streams => {
                 pair.sites.iter().all(|site| site.state() != SiteState::Refilling)
             }
@@ -225,7 +230,8 @@ async fn wait(
         if refills.is_none() && is_there {
             return Ok(());
         }
-        // Until the agents have seen this command's work, their problem is the advice to run it.
+        // Until the agents notice this command's changes, they still report the advice to run it.
+        // Hide that advice.
         let text = |site: &v1::PairSite| match legacy_text::advises_partitions_add(site) {
             true => show::state_text(&v1::PairSite { problem: String::new(), ..site.clone() }),
             false => show::state_text(site),

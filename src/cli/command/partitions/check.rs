@@ -1,4 +1,5 @@
-//! `regent partitions check`: what a schema lacks for writes in two sites. It changes nothing.
+//! Implements `regent partitions check`, which reports the schema changes needed for active-active
+//! replication. It does not modify the database.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use serde_json::{Value, json};
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
-/// Bounds the login and all queries: a frozen server accepts connections and never answers.
+/// Timeout for the login and all queries together, because a frozen server accepts connections but
+/// never answers.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const SCRIPT_HEAD: &str = "\
 -- Run with `psql -X -v ON_ERROR_STOP=1 -f FILE` as the owner of the tables, outside a transaction.

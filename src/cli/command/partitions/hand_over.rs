@@ -1,4 +1,5 @@
-//! `regent partitions move`: hand-overs, one after the other, each followed to its end.
+//! Implements `regent partitions move`, which hands partitions over to the other site of an
+//! active-active pair. It moves one partition at a time and waits for each handover to finish.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,8 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The leader gives a hand-over up long before this. Only a new owner that fails can take longer.
+/// Maximum wait for one handover. The Raft leader aborts a stuck handover much sooner, so only a
+/// failure of the new owner can exceed this limit.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of `partitions move`.
@@ -46,7 +48,7 @@ pub(super) async fn run(
     cluster: &ClusterClient,
     args: Args,
 ) -> CliResult {
-    // The name of a pair may have a slash too.
+    // Try the whole argument as a pair name first, because a pair name may itself contain a slash.
     let (pair, only) = match (get(cluster, &args.what).await, args.what.rsplit_once('/')) {
         (Err(_), Some((pair, partition))) => (get(cluster, pair).await?, Some(partition)),
         (pair, _) => (pair?, None),
@@ -85,7 +87,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Returns whether the owner has changed.
+/// Requests one handover and waits for it to finish. Returns true if the partition's owner changed.
 async fn hand_over(
     cluster: &ClusterClient,
     route: &str,

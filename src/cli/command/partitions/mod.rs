@@ -1,4 +1,6 @@
-//! `regent partitions ...`: active-active databases of two sites.
+//! Implements `regent partitions`, which manages active-active databases. A pair consists of two
+//! sites that replicate to each other, and each partition (a set of rows) is writable at only one
+//! site.
 
 mod add;
 mod check;
@@ -50,7 +52,6 @@ pub struct SiteArgs {
     reason: String,
 }
 
-/// Runs `partitions`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Check(args) => check::run(context, args).await,
@@ -75,6 +76,8 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     }
 }
 
+/// Requests a takeover of the site's partitions if `is_takeover` is set, and otherwise a reload of
+/// the site's data.
 async fn send_site_request(
     context: &CommandContext,
     args: SiteArgs,

@@ -1,4 +1,5 @@
-//! The effects that the [machine](super) asks of its shell.
+//! The effects that the agent's [state machine](super) returns. The machine performs no I/O, so it
+//! describes each action as an effect, which the real agent or the simulator then carries out.
 
 use super::ServerEnd;
 use crate::agent::idle_polling::PollingMode;
@@ -14,182 +15,209 @@ use crate::role::observe::Observation;
 use crate::role::{AgentStart, Directive, DirectiveNumber, HolderReport};
 use crate::time::{ClockReading, Micros};
 
-/// One effect.
+/// An action that the agent's state machine asks the I/O layer to carry out.
 #[derive(Clone, Debug)]
 pub enum AgentEffect {
-    /// Write and sync the notebook, then answer with [`super::Event::Stored`]. No effect follows this one.
+    /// Write and fsync the agent state file, then answer with [`super::Event::Stored`]. This is
+    /// always the last effect of a call.
     Store(Box<AgentState>),
-    /// Read the facts again, and answer with [`super::Event::Tick`]. No effect follows this one.
+    /// Read the clock, session and fencer state again, and answer with [`super::Event::Tick`]. This
+    /// is always the last effect of a call.
     Turn,
-    /// Send a tick after this long, unless another event comes first.
+    /// Deliver a `Tick` event after this long, unless another event arrives first.
     Sleep(Micros),
-    /// Stop the server in order, and end the agent.
+    /// Shut the server down cleanly, and exit the agent.
     Exit,
-    /// Write a line to the log.
+    /// Write a line to the agent's log.
     Log(AgentNotice),
 
-    /// Use the new session from now on, and present this start with it.
+    /// Use the newly opened session from now on, and send this description of the agent's start to
+    /// the coordinators for validation.
     Hello(Box<AgentStart>),
-    /// Send an ask, under this number.
+    /// Send a request to the coordinators, with the given request number.
     Ask(u64, AgentLogRequest),
-    /// Send an observation. The shell adds the results of its probes of neighbours.
+    /// Send a status report to the coordinators. The I/O layer adds the results of its probes of
+    /// other instances.
     Observe {
-        /// The observation.
+        /// The status report to send.
         observation: Box<Observation>,
-        /// Send a renewal that is nearly due in the same packet.
+        /// If true, a lease renewal that is almost due is sent in the same packet.
         with_renewal: bool,
     },
-    /// Renewals carry this report from now on (C4).
+    /// Attach this report to all future lease renewals. See the logged lease expiry rule (C4).
     Carry(Option<Box<HolderReport>>),
-    /// Renewals name this mark from now on (C8).
+    /// Include this grant revision in all future lease renewals, which confirms the grant. See the
+    /// grant confirmation rule (C8).
     Granted(Revision),
-    /// Renew at this pace.
+    /// Change the schedule on which the lease is renewed.
     SetRenewalSchedule(RenewalRate),
-    /// For a drill: close the stream, and open none for this long.
+    /// For a failover drill, close the connection to the coordinators and do not reconnect for this
+    /// long.
     CutLink(Micros),
 
-    /// Give the fencer a later deadline. Deadlines and disarmings must arrive in their order.
+    /// Give the fencer a new deadline at which to kill the server. `Arm` and `Disarm` effects must
+    /// reach the fencer in the order in which they were emitted.
     Arm(FencerDeadline),
-    /// Take the fencer's deadline away: for this pause (E5), or else because clients are shut out (K3) or an
-    /// earlier deadline follows (E6).
+    /// Remove the fencer's deadline. `Some` identifies the maintenance pause (E5) that allows this.
+    /// With `None`, either clients are locked out under the failsafe client lockout rule (K3), or
+    /// an earlier deadline follows to end a shutdown grace period (E6).
     Disarm(Option<Revision>),
 
-    /// Carry a step out, and answer with [`super::Event::StepEnded`].
+    /// Run a step, and answer with [`super::Event::StepEnded`].
     Begin(Box<StepJob>),
-    /// Abort the step that runs.
+    /// Abort the running step.
     Abort,
-    /// Read the data directory when no step writes to it, and answer with [`super::Event::Inspected`].
+    /// Inspect the data directory once no step is writing to it, and answer with
+    /// [`super::Event::Inspected`].
     Inspect,
-    /// Tell the server to read its configuration, for this work.
+    /// Make the server reload its configuration, for the operator request with this revision.
     Reload(Revision),
-    /// Terminate the walsender with this pid.
+    /// Terminate the walsender with this process ID.
     EndStream(i32),
-    /// For a drill: kill the postmaster.
+    /// For a failover drill, kill the postmaster.
     KillPostmaster,
 
-    /// Another instruction is in force. Pass its addresses and settings on to the tasks.
+    /// A new instruction from the coordinators is in effect. Pass its addresses and settings on to
+    /// the background tasks.
     Reconfigure,
-    /// Query the server's state now.
+    /// Query the database server's state now.
     PollServer,
-    /// Probe the neighbours now.
+    /// Probe the other instances now.
     ProbePeers,
-    /// Make own commits under this sync set, or stop making them (K1).
+    /// Make periodic test commits under the set of synchronous standbys with this revision, or stop
+    /// if `None`. Each acknowledged commit serves as a quorum confirmation (K1).
     Certify(Option<Revision>),
-    /// Make own commits that wait for no standby, or stop making them (K7, H7).
+    /// Start or stop making periodic commits that wait for no standby. They give the standbys new
+    /// WAL to flush, as the witness confirmation rule (K7) and the recovery point deadline rule
+    /// (H7) need.
     Nudge(bool),
-    /// Make a checkpoint for this switchover, or stop making one.
+    /// Run a checkpoint to prepare for the switchover with this revision, or cancel it if `None`.
     Checkpoint(Option<Revision>),
-    /// Probe at another tempo.
+    /// Change how often the agent polls its server.
     SetPollMode {
-        /// The tempo.
+        /// The new polling mode.
         poll_mode: PollingMode,
-        /// Test commits may be seldom (Q5).
+        /// True if test commits may be infrequent, because the agent is idle and its lease renewals
+        /// are on time. See the late renewal fallback rule (Q5).
         allows_rare_commits: bool,
     },
 }
 
-/// Tells apart the steps of one start of the agent.
+/// Identifies one execution of a step within an agent process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StepId(pub u64);
 
-/// A step to carry out.
+/// A step for the I/O layer to run, together with its inputs.
 #[derive(Clone, Debug)]
 pub struct StepJob {
-    /// The answer repeats it.
+    /// The ID to pass back in the `StepEnded` event.
     pub id: StepId,
-    /// The step.
     pub step: AgentStep,
-    /// For a start as a primary and for a promotion: the deadline that the fencer must have first.
+    /// The deadline that the fencer must have before the step runs. It is set only for steps that
+    /// start or promote a primary.
     pub fencer_deadline: Option<FencerDeadline>,
-    /// The rest of its input.
+    /// The agent's state that the step needs, captured when the step began.
     pub input: StepInput,
 }
 
-/// The agent's knowledge that steps depend on, as of the beginning of the step.
+/// The parts of the agent's state that steps depend on, captured when a step begins.
 #[derive(Clone, Debug, Default)]
 pub struct StepInput {
-    /// The highest epoch that the WAL may carry.
+    /// The highest epoch that this instance's WAL could contain.
     pub max_wal_epoch: Epoch,
-    /// The roles and databases that the policy refuses, and the sessions that it terminates.
+    /// The roles and databases to refuse, and the sessions to terminate, because they lower
+    /// `synchronous_commit`.
     pub sync_commit_enforcement: RequiredLockout,
-    /// The names under which the instances stream.
+    /// The `application_name` that each instance uses for replication.
     pub stream_names: StreamNames,
-    /// So many steps in a row have failed.
+    /// Number of consecutive steps that have failed.
     pub failure_count: u32,
-    /// So many grants in a row, to any instance, have ended without a recorded promotion.
+    /// Number of consecutive times that any instance was chosen as primary without its promotion
+    /// being recorded.
     pub failed_grant_count: u32,
-    /// The last server ended by itself.
+    /// True if the server last exited unexpectedly.
     pub has_died: bool,
-    /// A restart needs a session at the upstream: for its turn, or for the start that follows.
+    /// True if a standby may restart only when it can log in to its upstream. It needs that session
+    /// either to take the lock that makes standbys restart one at a time, or for the divergence
+    /// check before the next start.
     pub needs_upstream: bool,
-    /// The last servers ended before they answered.
+    /// True if the server has repeatedly exited during startup, before it answered any query.
     pub are_starts_failing: bool,
-    /// When this server finished its checkpoint for a switchover.
+    /// When this server finished its checkpoint for a switchover, or `None` if it has not.
     pub checkpointed_at: Option<ClockReading>,
 }
 
-/// A decision or a finding that operators read in the agent's log.
+/// A decision or finding that the agent writes to its log for operators.
 #[derive(Clone, Debug)]
 pub enum AgentNotice {
-    /// A new directive is in force.
+    /// The coordinators have assigned a new desired role to this instance.
     Directed(Directive),
-    /// A directive was refused, because a higher one is in force (S4).
+    /// A desired role was refused because a newer one is already in effect. See the stale command
+    /// rule (S4).
     StaleDirective {
-        /// The one in force.
+        /// The number of the directive that is in effect.
         have: DirectiveNumber,
-        /// The refused one.
+        /// The number of the refused directive.
         got: DirectiveNumber,
     },
-    /// The order of a cutover was refused, because a later one is in force (R2).
+    /// A command for a restore or an upgrade was refused because a newer one is already in effect.
+    /// See the halt precedence rule (R2).
     StaleCutoverOrder,
-    /// The notebook cannot be written.
+    /// The agent state file could not be written.
     NotStored {
-        /// The cause.
+        /// The error from the write.
         error: String,
-        /// The consequence.
+        /// The consequence of the failed write, in words for operators.
         consequence: &'static str,
     },
-    /// A directive that the notebook cannot take ends this primary all the same.
+    /// The agent is killing this primary as its new desired role requires, although it could not
+    /// write that role to its state file.
     KillingPrimaryUnrecorded,
-    /// No new certificate counts, for this reason (K2).
+    /// New quorum confirmations no longer let this primary accept writes, for the given reason. See
+    /// the failsafe latch rule (K2).
     Latched(&'static str),
-    /// The fencer loses its deadline for this pause (E5).
+    /// The fencer is dropping its deadline for the given maintenance pause (E5).
     Paused(Revision),
-    /// The agent stops, and the fencer has a grace period (E6).
+    /// The agent is stopping, and has extended the fencer's deadline by the shutdown grace period
+    /// (E6).
     Grace,
-    /// This start continues with the terms that the previous one has stored (K10).
+    /// This agent process is continuing with the terms that the previous process stored. See the
+    /// failsafe state persistence rule (K10).
     ContinuesFromRecord,
-    /// A drill orders this fault.
+    /// A failover drill is injecting this fault.
     Drilled(DrillFault),
-    /// A step is about to begin. Test builds can stop here.
+    /// A step is about to begin. Test builds can inject a fault at this point.
     StepChosen(AgentStep),
-    /// A pledge is on disk, and is about to be sent. Test builds can stop here.
+    /// The promise to stay stopped or detached is on disk, and is about to be sent to the
+    /// coordinators. Test builds can inject a fault at this point.
     PromiseStored(AgentStep),
     /// A step has succeeded.
     StepDone(AgentStep),
     /// A step has failed.
     StepFailed {
-        /// The step.
+        /// The step that failed.
         step: AgentStep,
-        /// The cause.
+        /// The reason for the failure.
         error: String,
-        /// The last failure had the same cause.
+        /// True if the previous failure had the same error message.
         is_repeated: bool,
     },
-    /// A step was aborted.
+    /// A running step was aborted.
     StepAborted(AgentStep),
-    /// No process of the server is left.
+    /// All processes of the database server have exited.
     ServerEnded(ServerEnd),
-    /// A condition began, with this sentence, or is over.
+    /// A health condition began, with the given message, or ended if the message is `None`.
     Condition(ConditionKind, Option<String>),
     /// `synchronous_standby_names` was changed to this value outside Regent.
     NamesChanged(String),
-    /// A file of the server has lowered `synchronous_commit`.
+    /// A configuration file of the server has lowered `synchronous_commit`.
     CommitsLowered,
-    /// The hold ends soon, because these witnesses lag.
+    /// The primary will soon have to leave failsafe mode and stop, because the listed witness
+    /// standbys are lagging.
     WitnessesLate(String),
-    /// The agent can hardly see which sessions lower `synchronous_commit`, for this reason.
+    /// The agent cannot reliably detect sessions that lower `synchronous_commit`, for the given
+    /// reason.
     SessionsUnseen(String),
-    /// The checkpoint for this switchover is over.
+    /// The checkpoint for the switchover with this revision has finished.
     Checkpointed(Revision),
 }

@@ -1,4 +1,6 @@
-//! The looks at a program, and at a server behind a driver (protocol.md N).
+//! Handles the results of polling engines other than PostgreSQL (section N of `protocol.md`). There
+//! are two kinds: a singleton program without data, which only has a health check, and a database
+//! that the agent controls through a driver program.
 
 use super::AgentMachine;
 use crate::agent::{DataDirState, ServerSnapshot, StartupRole, WalReceiverSnapshot};
@@ -8,34 +10,37 @@ use crate::role::observe::{ServerRunState, WalSenderStatus};
 use crate::spec::EngineKind;
 use crate::time::ClockReading;
 
-/// The result of one look.
+/// The result of polling a singleton program or a driver-managed database once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EnginePollResult {
-    /// A program has passed its health check.
+    /// The singleton program passed its health check.
     Healthy,
-    /// A program has failed it too often.
+    /// The singleton program has failed its health check too many times.
     Unhealthy,
-    /// A server loads its data, and has no position.
+    /// The database server is loading its data, and has no replication position yet.
     Loading,
-    /// A server runs.
+    /// The database server is running.
     Server {
-        /// It takes writes.
+        /// True if the server is a primary.
         is_primary: bool,
-        /// It lets clients in.
+        /// True if the server accepts client connections.
         is_open: bool,
-        /// Its data.
+        /// Which data the server has, including its replication history and position if they are
+        /// known.
         holding: DriverDataState,
-        /// Its upstream.
+        /// The server's replication connection to its upstream, if it has one.
         receiver: Option<WalReceiverSnapshot>,
-        /// Its standbys.
+        /// The replication connections from this server to its standbys.
         senders: Vec<WalSenderStatus>,
     },
 }
 
 impl AgentMachine {
+    /// Applies the result of a poll that began at the given time.
     pub(super) fn on_engine_polled(&mut self, polled_at: ClockReading, glimpse: EnginePollResult) {
         self.outbox.has_polled = true;
-        // A look from before the end of a step would undo its result.
+        // Ignore a poll that began before the last step ended, because its outdated result would
+        // undo that step's changes to the agent's state.
         if !self.local.running || polled_at.is_before(self.work.last_step_ended_at) {
             return;
         }
@@ -54,7 +59,8 @@ impl AgentMachine {
                     self.view.instances_by_address.get(&it.address).cloned()
                 };
                 let upstream = receiver.as_ref().map(|it| named(it).unwrap_or(self.me().clone()));
-                // The first grant compares the positions in the agents' starts.
+                // The coordinators choose the first primary by comparing the positions in the
+                // agents' start messages. Send that message again now that the position is known.
                 if self.order() == Some(&DesiredRole::Wait) && self.local.last_poll.is_none() {
                     self.outbox.has_reported_wal_end = false;
                 }
@@ -81,7 +87,8 @@ impl AgentMachine {
         }
     }
 
-    /// Whether this is the standby of a program, which runs nothing.
+    /// Returns true if this instance is a standby for a singleton program. Such a standby runs no
+    /// process.
     pub(super) fn is_program_standby(&self) -> bool {
         self.local.engine == EngineKind::Exec
             && !self.local.running
@@ -91,7 +98,8 @@ impl AgentMachine {
             )
     }
 
-    /// Such a standby has nothing to restart.
+    /// Marks an operator's request, such as a restart, as done on the standby of a singleton
+    /// program, because that standby has no process to act on.
     pub(super) fn skip_program_standby_work(&mut self) {
         let due = self
             .view

@@ -1,4 +1,6 @@
-//! The events that the shell reports to the [machine](super).
+//! The events that drive the agent's [state machine](super). The real agent or the simulator
+//! delivers them: messages from the coordinators, notifications from the fencer, and the results of
+//! steps and probes.
 
 use super::StepId;
 use crate::agent::StepResult;
@@ -15,179 +17,206 @@ use crate::site::SiteFact;
 use crate::time::{ClockReading, Micros};
 use crate::verify::VerifyReport;
 
-/// One event.
+/// An input to the agent's state machine.
 #[derive(Clone, Debug)]
 pub enum AgentEvent {
-    /// Time has passed, or the facts have changed.
+    /// Time has passed, or the state of the session or the fencer has changed.
     Tick,
-    /// The answer to [`super::Effect::Store`]. After an error the disk has the old notebook or the new one.
+    /// The result of [`super::AgentEffect::Store`]. After an error, the agent state file may
+    /// contain either the old or the new state.
     Stored(Result<(), String>),
-    /// The link has a session, and waits for [`super::Effect::Hello`]. The facts are still of the former one.
+    /// A session with the coordinators is open, and the connection is waiting for
+    /// [`super::AgentEffect::Hello`]. The facts passed with this event still describe the previous
+    /// session.
     SessionOpened(SessionId),
-    /// A stream to a node is open.
+    /// A connection to a coordinator has been established.
     Attached,
-    /// That stream broke.
+    /// The connection to the coordinator has been lost.
     Detached,
-    /// The log has this start.
+    /// The coordinators have validated this start of the agent and recorded it in the Raft log.
     StartAccepted {
-        /// The counter of accepted starts.
+        /// Number of starts of this instance's agent that the coordinators have accepted.
         accepted_start_count: u64,
-        /// The mark of the session; 0: it holds nothing.
+        /// The Raft log revision at which the session was granted the primary's lease, or 0 if it
+        /// holds no lease.
         grant_revision: Revision,
     },
-    /// The log has an ask.
+    /// A request from this agent has been committed to the Raft log.
     AskCommitted {
-        /// For a receipt: its fence and its proof.
+        /// If the request was a fence acknowledgement, the revision of its fence and the kind of
+        /// proof that it gave.
         receipt: Option<(Revision, FenceAckKind)>,
     },
-    /// A node refused the start in the first message of a stream.
+    /// A coordinator refused the description of this agent's start, which is the first message on a
+    /// connection.
     HelloRefused {
-        /// The log has not judged the start.
+        /// True if the refusal is temporary, because the start was not checked against the Raft
+        /// log.
         is_transient: bool,
-        /// The instance is quarantined.
+        /// True if the instance is quarantined, which means that the coordinators no longer trust
+        /// its disk.
         is_quarantined: bool,
     },
-    /// A node refused a later ask.
+    /// A coordinator refused a request that the agent sent after the connection's first message.
     AskRefused,
-    /// A node sent an instruction.
+    /// A coordinator sent an instruction, with the instance's desired role and the service's
+    /// configuration.
     Instructed(Box<Instruction>),
-    /// The leader asks for a report at once (Q3).
+    /// The Raft leader requests a status report immediately. See the idle agent wake-up rule (Q3).
     Called,
-    /// The fencer says that no process of the server is left.
+    /// The fencer reports that all processes of the database server have exited.
     ServerEnded(ServerEnd),
-    /// The fencer saw the postmaster crash, and kills the other processes.
+    /// The fencer saw the postmaster crash, and is killing the remaining processes.
     ServerCrashed {
-        /// When it saw that.
+        /// When the fencer noticed the crash.
         at: ClockReading,
     },
-    /// The agent was told to stop. It exits when [`super::Machine::may_exit`] allows, and the server keeps
-    /// running.
+    /// The agent was told to stop. It exits once [`super::Machine::may_exit`] returns true, and
+    /// leaves the database server running.
     AgentStops,
-    /// The host shuts down.
+    /// The host is shutting down.
     HostStops,
-    /// A step is over. The error is a sentence for operators.
+    /// A step has finished. If it failed, the error is a message for operators.
     StepEnded(StepId, Result<StepResult, String>),
-    /// The answer to [`super::Effect::Inspect`].
+    /// The contents of the data directory, in answer to [`super::AgentEffect::Inspect`].
     Inspected(DataDirContents),
-    /// The worker of cutovers has news.
+    /// The background worker for restores and upgrades has made progress.
     CutoverWorked {
-        /// The logical upgrade whose copy needs the primary no more.
+        /// ID of the logical upgrade whose staged copy has caught up, and no longer needs the
+        /// primary to run.
         drained: Revision,
-        /// Its newest report.
+        /// The worker's newest result: the ID of the restore or upgrade, its phase, and the outcome
+        /// of that phase.
         report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
     },
-    /// The loops of a site have facts that the log lacks.
+    /// The background tasks of an active-active site have results that are not yet in the Raft log.
     SiteFound(Vec<(RequestTopic, SiteFact)>),
-    /// The worker of verifications has news.
+    /// The background worker for data verification has progress or a result to report.
     Verified(Box<VerifyReport>),
-    /// A probe has a result.
+    /// A probe or another background task has produced a result.
     Probed(ProbeOutcome),
 }
 
-/// How a server ended.
+/// How the database server's processes ended, as the fencer reports it.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerEnd {
-    /// The kernel says that no process is left.
+    /// True if the kernel confirmed that no process is left.
     pub is_proven: bool,
-    /// PostgreSQL ended by itself with exit code 0.
+    /// True if PostgreSQL exited by itself with exit code 0.
     pub is_clean_exit: bool,
-    /// The fencer killed the server at its deadline.
+    /// True if the fencer killed the server because its deadline passed.
     pub is_killed_at_deadline: bool,
-    /// The number of the fencer's receipt.
+    /// Sequence number of the record in which the fencer stored this exit.
     pub sequence: u64,
 }
 
-/// The result of a probe, or of another task beside the steps.
+/// The result of a probe, or of another background task that runs alongside the agent's steps.
 #[derive(Clone, Debug)]
 pub enum ProbeOutcome {
-    /// The server answered a query for its state.
+    /// The database server answered a query for its replication state.
     Seen {
-        /// When the query began.
+        /// When the query was started.
         polled_at: ClockReading,
-        /// The answer.
+        /// The state that the server reported.
         seen: Box<ServerSnapshot>,
-        /// The streams that use the name or the slot of an instance, each with that instance (D18).
+        /// The foreign replication connections, each with the instance whose name or slot it uses.
+        /// See the replication stream identity rule (D18).
         foreign: Vec<(ReplicationConnection, InstanceName)>,
     },
-    /// A look at a program, or at a server behind a driver, and when it began.
+    /// A singleton program or a driver-managed database was polled. Contains the start time of the
+    /// poll and its result.
     Glimpsed(ClockReading, Box<super::EnginePollResult>),
-    /// The server did not answer that query, for this reason.
+    /// The database server did not answer the query for its state, for the given reason.
     Unseen(String),
-    /// The hosts of an outside primary were probed, or this host can have no copy of it.
+    /// The hosts of an external primary were probed. An error explains why this host cannot be a
+    /// standby of that primary at all.
     Source(Result<SourceProbeRound, String>),
-    /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
+    /// Reports, for a standby of an external primary, whether the last WAL record before the given
+    /// end position is a shutdown checkpoint.
     LastRecord(Position, bool),
-    /// A login worked.
+    /// A test login to the database server succeeded.
     LoggedIn {
-        /// Its duration.
+        /// How long the login took.
         took: Micros,
     },
-    /// A login failed.
+    /// A test login to the database server failed.
     LoginFailed {
-        /// The reason.
+        /// The reason why the login failed.
         why: String,
-        /// The postmaster did some work meanwhile.
+        /// True if the postmaster did some work during the attempt, which shows that it is not
+        /// hung.
         is_postmaster_active: bool,
-        /// The duration of the attempt.
+        /// How long the failed attempt took.
         elapsed: Micros,
     },
-    /// A commit of the agent's own is over (K1).
+    /// A test commit by the agent has finished or timed out. If it succeeded, it can serve as a
+    /// quorum confirmation (K1).
     Committed {
-        /// When it began.
+        /// When the agent began to send the commit.
         sent: ClockReading,
-        /// The sync set that was wanted from its start to its end.
+        /// Revision of the set of synchronous standbys that was required during the whole commit,
+        /// or `None` if there was no single such set.
         set: Option<Revision>,
-        /// It returned in time.
+        /// True if the commit was acknowledged in time.
         has_returned: bool,
     },
-    /// A commit that waits for no standby has returned. It began then.
+    /// A test commit that waits for no standby has succeeded. Contains the time at which the commit
+    /// began.
     Nudged(ClockReading),
-    /// The checkpoint for this switchover is over.
+    /// The checkpoint for the switchover with this revision has finished.
     Checkpointed(Revision),
-    /// These sessions lower `synchronous_commit`.
+    /// Lists the client sessions that have lowered `synchronous_commit`.
     Sessions(LoweredSessionScan),
-    /// A condition holds, with this sentence, or is over.
+    /// A health condition applies, with the given message, or has ended if the message is `None`.
     Condition(ConditionKind, Option<String>),
-    /// A finding from which the agent judges conditions.
+    /// The result of a test login, commit or disk write, from which the agent derives health
+    /// conditions.
     Felt(HealthProbeResult),
-    /// Whether a standby replays nothing until it starts with higher settings.
+    /// Reports whether the standby has paused replay until it is restarted with higher settings.
     SettingsTooLow(bool),
-    /// Other access rules are declared, so the list in use must be written again.
+    /// The declared client access rules have changed, so the server's access rules must be written
+    /// again.
     AccessChanged,
-    /// The settings that wait for a restart.
+    /// Reports which changed settings take effect only after a restart.
     RestartPending {
-        /// A sentence about them; `None`: there are none.
+        /// A message that describes the settings, or `None` if no restart is pending.
         detail: Option<String>,
-        /// The restart lowers a setting that standbys need at least as high.
+        /// True if the restart lowers a setting that must be at least as high on the standbys as on
+        /// the primary, such as `max_connections`.
         lowers_standby_minimum: bool,
     },
-    /// The signal to reload for this work did not reach the server.
+    /// The signal to reload the configuration did not reach the server. Contains the revision of
+    /// the operator's request.
     NotReloaded(Revision),
-    /// A neighbour began or ceased to answer.
+    /// Another instance has become reachable or unreachable.
     NeighbourChanged,
 }
 
-/// The subject of an ask. The agent has at most one ask of each subject under way.
+/// The kind of a request from the agent to the coordinators. The agent tracks at most one
+/// outstanding request of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestTopic {
-    /// The start, said again.
+    /// A repeat of the message that describes this start of the agent and its data.
     Start,
-    /// The pledge.
+    /// A fence acknowledgement: the instance's durable statement that it has stopped, or has
+    /// detached from the old primary.
     Receipt,
-    /// The sync set is covered.
+    /// A report that the new set of synchronous standbys has all earlier commits.
     Covered,
-    /// The promotion is verified.
+    /// A report that this instance's promotion is complete and verified.
     Promoted,
-    /// The result of a cutover's stage.
+    /// The result of one phase of a restore or an upgrade.
     Cutover,
-    /// The result of a site's task.
+    /// The result of a task that the coordinators gave to a site (one half of an active-active
+    /// pair).
     SiteTask,
-    /// The end of a site's subscription, or of its refill.
+    /// A report that a site has ended its subscription to the other site, or has finished reloading
+    /// that site's data.
     SiteSubscription,
-    /// The state of a site's stream.
+    /// The state of the logical replication between the two sites of an active-active pair.
     SiteStream,
-    /// The problem of a site.
+    /// A problem that one site of an active-active pair has found.
     SiteProblem,
-    /// The headway of a verification.
+    /// The progress or result of a data verification.
     Verify,
 }

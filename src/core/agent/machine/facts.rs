@@ -1,4 +1,5 @@
-//! The clock, the session and the fencer, as the shell reads them before each event.
+//! The current time and the state of the lease session and the fencer. The agent's state machine
+//! cannot read these itself, so the I/O layer reads them and passes them in with every event.
 
 use crate::agent::RenewalReports;
 use crate::agent::hold::FailsafeLimit;
@@ -9,56 +10,70 @@ use crate::role::observe::FencerSummary;
 use crate::role::{FencerGuarantee, MachineBoot, StopInstant};
 use crate::time::ClockReading;
 
-/// The facts of one instant.
+/// The clock, session and fencer state at one instant, passed to the agent's state machine with
+/// each event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AgentFacts {
-    /// Read after the others, so that no right seems to last longer than it does.
+    /// The current time. It is read after the other fields, so that a lease never appears to have
+    /// more time left than it does.
     pub now: ClockReading,
-    /// `None`: no session was opened yet.
+    /// The state of the agent's session with the coordinators, or `None` if no session has been
+    /// opened yet.
     pub session: Option<SessionFacts>,
-    /// The fencer's last answer.
+    /// The fencer's state, according to its last answer.
     pub fencer: FencerFacts,
-    /// The disk is still busy with a write of the notebook that timed out.
+    /// True if a write of the agent state file has timed out and the disk has still not completed
+    /// it.
     pub is_disk_stalled: bool,
-    /// The age of the upstream's last answer to a probe.
+    /// Milliseconds since the upstream last answered a probe, or `None` if no answer is known.
     pub upstream_answered_ms: Option<u64>,
 }
 
-/// The holder clock of the agent's session.
+/// The state of the agent's session with the coordinators and of its lease, as measured on the
+/// agent's own clock.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionFacts {
-    /// The session.
     pub id: SessionId,
-    /// Its ttl.
+    /// The session's TTL, in milliseconds.
     pub ttl_ms: u64,
-    /// The mark that [`Self::standing`] is about.
+    /// The revision of the grant whose status is given in [`Self::standing`], or 0 if there is no
+    /// grant.
     pub grant: Revision,
-    /// Whether the session holds that mark (C8).
+    /// Whether the session holds a confirmed lease for `grant`. See the grant confirmation rule
+    /// (C8).
     pub standing: EpochStatus,
-    /// The end of the session's right, and the renewal that it counts from (C1).
+    /// The renewal that last extended the lease, and the time at which the agent must consider the
+    /// lease expired. See the early holder expiry rule (C1).
     pub deadline: Option<(RenewalNumber, ClockReading)>,
-    /// [`HolderClock::heard_until`].
+    /// Until when the agent may assume that the coordinators still consider its session alive. This
+    /// gives no permission to accept writes. See [`HolderClock::session_alive_until`].
     pub heard_until: Option<ClockReading>,
-    /// The end of the right, if a renewal left now.
+    /// When the lease would expire if a renewal were sent now and acknowledged.
     pub expiry_if_renewed: ClockReading,
-    /// When the newest acknowledged renewal was sent.
+    /// When the newest acknowledged lease renewal was sent.
     pub renewed_at: Option<ClockReading>,
-    /// [`Reports::promised`].
+    /// The shortest failsafe time limit promised by any renewal that could be the last one in the
+    /// Raft log, or `None` if that is unknown. See [`RenewalReports::shortest_promised_limit`].
     pub promised_limit: Option<FailsafeLimit>,
-    /// The pause in the newest renewal that is known to be in the log (E5).
+    /// The maintenance pause (E5) reported by the newest renewal that is known to be committed, if
+    /// any.
     pub committed_pause: Option<Revision>,
-    /// That renewal names a hold in lease mode (K7).
+    /// True if the newest committed renewal states that the primary may continue in failsafe mode,
+    /// under the witness confirmation rule (K7).
     pub is_hold_committed: bool,
-    /// That renewal calls the fencer weak (E6).
+    /// True if the newest committed renewal states that the fencer is not guaranteed to kill
+    /// PostgreSQL when the lease expires. The shutdown grace period (E6) requires this.
     pub is_weak_committed: bool,
-    /// [`Reports::is_settled`].
+    /// True if every renewal that could be the last one in the Raft log makes the same promises as
+    /// the next renewal. See [`RenewalReports::are_promises_settled`].
     pub are_promises_settled: bool,
-    /// Why the session is over.
+    /// The reason why the session has ended, or `None` if it has not.
     pub void_reason: Option<VoidReason>,
 }
 
 impl SessionFacts {
-    /// Reads a session at `now`. `extended` is the renewal whose acknowledgement extended it last.
+    /// Captures the state of a session at `now`. `extended` is the last renewal whose
+    /// acknowledgement extended the lease.
     pub fn read(
         clock: &mut HolderClock,
         reports: &RenewalReports,
@@ -91,67 +106,78 @@ impl SessionFacts {
     }
 }
 
-/// The fencer, as it answered last.
+/// The state of the fencer (the process that kills PostgreSQL at a deadline), according to its last
+/// answer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FencerFacts {
-    /// Names this run of the fencer (E2).
+    /// Identifies this fencer process. Under the agent takeover rule (E2), a new agent inherits the
+    /// lease only if the fencer is still the same.
     pub run: Nonce,
-    /// The boot of the machine.
+    /// Identifies the current boot of the host.
     pub boot: MachineBoot,
-    /// The server cannot outlive the fencer (E1).
+    /// True if the database server cannot outlive the fencer. See the process containment rule
+    /// (E1).
     pub is_armed: bool,
-    /// A kill took longer than its budget, so a lapse proves no end (C6).
+    /// True if killing the server has taken longer than the time budgeted for it. A lease expiry
+    /// then no longer proves that the server has stopped. See the lease timing budget rule (C6).
     pub is_slow: bool,
-    /// The fencer runs a server, or is stopping one.
+    /// True if the fencer is running a server, or is stopping one.
     pub is_busy: bool,
-    /// When the server that runs was started.
+    /// When the running server was started, or `None` if no server is running.
     pub started_at: Option<ClockReading>,
-    /// A server runs without a deadline.
+    /// True if a server is running and the fencer has no deadline at which to kill it.
     pub runs_without_deadline: bool,
-    /// The number of the newest deadline.
+    /// Sequence number of the newest deadline that the fencer has received.
     pub deadline_number: RenewalNumber,
-    /// That deadline; `None`: the fencer is disarmed.
+    /// The time at which the fencer will kill the server, or `None` if it has no deadline.
     pub deadline: Option<ClockReading>,
-    /// The newest pause that the fencer obeyed; 0: none.
+    /// The newest maintenance pause for which the fencer dropped its deadline, or 0 if it never
+    /// has.
     pub pause: Revision,
-    /// The newest receipt on disk.
+    /// The fencer's newest durable record of a server exit, if any.
     pub last_end: Option<ServerExitRecord>,
-    /// Figures for operators.
+    /// The fencer's timing figures and capabilities, for display to operators.
     pub guard: FencerSummary,
 }
 
-/// The fencer's receipt of the end of a server.
+/// The fencer's durable record that all processes of a server have exited.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerExitRecord {
-    /// The receipts of a host have rising numbers.
+    /// Sequence number of the record. It increases with each record on a host.
     pub sequence: u64,
-    /// The run of the fencer that wrote the receipt.
+    /// Identifies the fencer process that wrote the record.
     pub written_by: Nonce,
-    /// When no process was left.
+    /// The time by which all of the server's processes had exited.
     pub at: StopInstant,
 }
 
 impl FencerFacts {
-    /// Whether the server has ended when a deadline has passed.
+    /// Returns true if the server is guaranteed to have stopped once the fencer's deadline has
+    /// passed.
     pub fn guarantees_kill(&self) -> bool {
         self.is_armed && !self.is_slow
     }
 
-    /// The newest deadline with its number.
+    /// Returns the fencer's current deadline with its sequence number, or `None` if it has no
+    /// deadline.
     pub fn numbered_deadline(&self) -> Option<(RenewalNumber, ClockReading)> {
         self.deadline.map(|until| (self.deadline_number, until))
     }
 
-    /// H: when the last server ended, if none runs. `heard` is the newest end that the agent has heard of.
+    /// Returns when the last server stopped, or `None` if a server is running or the time is not
+    /// known. The coordinators use this time to bound the data loss of a failover. `heard` is the
+    /// sequence number of the newest server exit that the agent has been notified of.
     ///
-    /// The receipt of an earlier fencer does not count. That fencer may have died with a later server and
-    /// without a receipt, and an instant that is too early makes the bound of a loss too small.
+    /// A record from an earlier fencer process does not count. That fencer may have started another
+    /// server and died with it, leaving no record. A stop time that is too early would understate
+    /// the possible loss.
     pub fn stopped_at(&self, heard: u64) -> Option<StopInstant> {
         let end = self.last_end.filter(|_| self.started_at.is_none())?;
         (end.written_by == self.run && end.sequence >= heard).then_some(end.at)
     }
 
-    /// Whether the server that runs was started after the end with this receipt.
+    /// Returns true if the running server was started after the exit whose record has this sequence
+    /// number.
     pub fn has_started_since(&self, sequence: u64) -> bool {
         self.started_at.is_some() && self.last_end.map_or(0, |end| end.sequence) >= sequence
     }

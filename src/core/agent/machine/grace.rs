@@ -1,12 +1,19 @@
-//! A deliberate stop of the primary's agent, and the grace period that its fencer gets (protocol.md E6).
+//! Handles a deliberate stop of the primary's agent. Under the shutdown grace period rule (E6), the
+//! agent extends the fencer's deadline before it exits, so that PostgreSQL keeps running until a
+//! new agent takes over.
+//!
+//! Before it does so, the agent reports its fencer as *weak*, which means that the fencer is not
+//! guaranteed to kill PostgreSQL when the lease expires:
 //!
 //! ```text
-//! SIGTERM ──> renewals call the fencer weak ──> one is committed ──> the deadline moves by 30 s ──> exit
-//! next start ──> renewals call it weak ──> one is committed ──> the deadline follows the lease again
+//! SIGTERM    ──> renewals report weak ──> one is committed ──> deadline moves 30 s ahead ──> exit
+//! next agent ──> renewals report weak ──> one is committed ──> deadline follows the lease again
 //! ```
-//! The log takes no expiry of a weak fencer's lease as a proof. So the long deadline stays safe, even if the
-//! policy changes while the agent is down. Where an expiry may count, there is no grace period, because the
-//! failover of a dead host would then need an approval.
+//!
+//! The coordinators never accept the expiry of such a lease as proof that the primary has stopped.
+//! The long deadline therefore stays safe even if the policy changes while the agent is down. A
+//! service whose failovers may rely on lease expiry gets no grace period, because failing over from
+//! a dead host would then need an approval.
 
 use super::{AgentEffect, AgentMachine, AgentNotice};
 use crate::agent::{AgentStep, HaltLevel};
@@ -16,27 +23,37 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::spec::ReplicationMode;
 use crate::time::{ClockReading, Micros};
 
-/// An agent that stops waits at most this long for one more renewal, which gives its next start nearly a
-/// whole lease to take over.
+/// Longest time that a stopping agent waits for one more lease renewal. That renewal gives the next
+/// agent process almost a whole TTL in which to take over.
 const LAST_RENEWAL_TIMEOUT: Micros = Micros::from_ms(500);
-/// It waits longer for the renewal that allows a grace period.
+/// Longest time that a stopping agent waits for the lease renewal that allows it to extend the
+/// fencer's deadline by the grace period.
 const GRACE_RENEWAL_TIMEOUT: Micros = Micros::from_ms(1_000);
-/// A change of the sync set blocks all commits until it is complete (D7), and no other process would complete
-/// it. So the agent waits this long for one that is under way.
+/// Longest time that a stopping agent waits for a change of the synchronous standbys to finish.
+/// Under the sync set transition rule (D7), all commits are blocked during the change, and no other
+/// process would complete it.
 const SYNC_SET_CHANGE_TIMEOUT: Micros = Micros::from_ms(5_000);
 
+/// The progress of a deliberate stop of the agent, and of the grace period that extends the
+/// fencer's deadline.
 #[derive(Debug, Default)]
 pub(super) struct ShutdownGrace {
-    /// When the agent was told to stop, or when it could first request a grace period after that.
+    /// When the agent was told to stop, or `None` if it is not stopping. If a grace period becomes
+    /// possible only later, this is reset to that time.
     stop_requested_at: Option<ClockReading>,
-    /// Renewals call the fencer weak since then.
+    /// True if the agent wants a grace period. Its lease renewals then report that the fencer may
+    /// not kill PostgreSQL when the lease expires.
     is_requested: bool,
+    /// True once the extended deadline has been sent to the fencer.
     is_given: bool,
-    /// This run of the agent has served under a lease.
+    /// True if the primary has accepted clients under a lease at some point during this agent
+    /// process.
     has_served_under_lease: bool,
-    /// The sync set that a step has begun to put in force, until that is complete.
+    /// Revision of the set of synchronous standbys that a step has begun to configure. `None` once
+    /// the change is complete.
     pending_sync_set: Option<Revision>,
-    /// The number of the deadline that replaces the grace period of an earlier start.
+    /// Sequence number of the normal deadline with which this agent replaced the previous agent's
+    /// grace period, if it has done so.
     shortened_deadline: Option<RenewalNumber>,
 }
 
@@ -53,12 +70,14 @@ impl AgentMachine {
         self.grace.stop_requested_at.is_some()
     }
 
-    /// Whether the agent is stopping, and has asked for a grace period.
+    /// Returns true if the agent is stopping, and wants to extend the fencer's deadline by the
+    /// grace period.
     pub(super) fn requests_grace(&self) -> bool {
         self.grace.is_requested
     }
 
-    /// Whether an agent that was told to stop has nothing more to wait for. Its server keeps running.
+    /// Returns true if the agent was told to stop and has nothing more to wait for. The database
+    /// server keeps running after the agent exits.
     pub fn may_exit(&self) -> bool {
         let Some(stopped_at) = self.grace.stop_requested_at else { return false };
         let within =
@@ -73,8 +92,8 @@ impl AgentMachine {
             && (!self.is_changing_sync_set() || waited >= SYNC_SET_CHANGE_TIMEOUT)
     }
 
-    /// Whether a new agent may soon be able to request a grace period: it still needs its lease, or has yet
-    /// to open the primary that it has taken over.
+    /// Returns true if a newly started agent may soon be able to request a grace period. It has
+    /// taken over a running primary, but has yet to obtain the lease or to admit clients.
     fn may_soon_allow_grace(&self) -> bool {
         let has_deadline = self.facts.fencer.deadline.is_some();
         let is_quorum =
@@ -86,7 +105,8 @@ impl AgentMachine {
             && has_deadline
     }
 
-    /// Remembers a change of the sync set, because commits stay blocked if its step fails.
+    /// Tracks an unfinished change of the synchronous standbys. It is remembered beyond its step,
+    /// because commits stay blocked if that step fails.
     pub(super) fn track_sync_set_change(&mut self) {
         if let Some((_, AgentStep::SetNames(set))) = self.running_step() {
             self.grace.pending_sync_set = Some(set.revision);
@@ -103,13 +123,16 @@ impl AgentMachine {
             && self.grace.pending_sync_set.is_some_and(is_unfinished)
     }
 
-    /// When the newest acknowledged renewal was sent, if that was after the order to stop.
+    /// Returns when the newest acknowledged lease renewal was sent, provided that it was sent after
+    /// the agent was told to stop.
     fn renewed_since_stop(&self) -> Option<ClockReading> {
         let (stopped_at, sent) = self.grace.stop_requested_at.zip(self.session()?.renewed_at)?;
         stopped_at.is_before(sent).then_some(sent)
     }
 
-    /// Whether standbys alone fence this primary, so that no proof needs its deadline.
+    /// Returns true if the fencer's deadline may be extended by the grace period. This requires
+    /// that a failover fences this primary only by detaching its standbys, so that no safety proof
+    /// depends on the deadline.
     fn allows_grace(&self) -> bool {
         let Some(instruction) = self.instruction() else { return false };
         let needs_deadline = instruction.spec.expiry_may_prove_fencing(self.me())
@@ -125,7 +148,8 @@ impl AgentMachine {
             && (!needs_deadline || leaves_out(Mutant::GraceNeedsQuorum))
     }
 
-    /// Whether the fencer may have a later deadline than a lease or a certificate gives.
+    /// Returns true if the fencer's deadline may be later than the lease or a quorum confirmation
+    /// allows, because a grace period is requested or still in effect.
     pub(super) fn may_outlast_lease(&self) -> bool {
         let is_shortening =
             self.grace.shortened_deadline.is_some_and(|it| self.facts.fencer.deadline_number < it);
@@ -142,19 +166,22 @@ impl AgentMachine {
             && latest.zip(self.facts.fencer.deadline).is_some_and(|(most, it)| most.is_before(it))
     }
 
-    /// Starts the grace period, or ends the one that an earlier start has left. `until` is the end of the
-    /// right.
+    /// Extends the fencer's deadline by the grace period when the agent is stopping, or ends a
+    /// grace period left by the previous agent process. `until` is when the primary's permission to
+    /// accept writes expires.
     pub(super) fn update_grace_period(&mut self, until: ClockReading) {
         self.grace.has_served_under_lease |= self.holds_lease() && self.local.is_serving_primary();
         if self.is_stopping() && !self.grace.is_requested && self.allows_grace() {
-            // The agent was stopped before it was ready. Only a renewal that is sent from now on counts.
+            // The agent was told to stop before a grace period was possible. Begin the stop again,
+            // because only a renewal that is sent from now on reports the grace period.
             self.grace.stop_requested_at = None;
             self.on_stop_requested();
         }
         let is_recorded = self.session().is_some_and(|it| it.is_weak_committed);
         if !self.grace.is_requested {
             if is_recorded && self.grace.shortened_deadline.is_none() && self.has_long_deadline() {
-                // A deadline only rises (F2), unless it is removed first.
+                // Under the monotonic deadline rule (F2) the fencer refuses an earlier deadline, so
+                // the long deadline must be removed first.
                 self.disarm(None);
                 let arm = self.next_fencer_deadline(until);
                 self.grace.shortened_deadline = Some(arm.number);

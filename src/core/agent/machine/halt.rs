@@ -1,8 +1,10 @@
-//! Halts, which go before the directive: for a cutover (protocol.md R2), for a drill (V4), and for a
-//! shutdown of the host.
+//! Stops the instance regardless of its desired role. Such a *halt* is needed for a cutover (a
+//! restore or a major upgrade), for a drill, and for a shutdown of the host. See the halt
+//! precedence rule (R2) and the lossless drill rule (V4).
 //!
-//! A halt is kept in memory only. That is enough, because a new start of the agent aborts the cutover, and
-//! starts no server before a node has told it the cutover's state (R3).
+//! A halt is kept only in memory. That is enough, because restarting the agent aborts the cutover,
+//! and a new agent starts no server until a coordinator has told it the cutover's state. See the
+//! cutover abort rule (R3).
 
 use super::{AgentMachine, AgentNotice, RequestTopic};
 use crate::agent::host_shutdown::{self, ShutdownAction};
@@ -18,12 +20,16 @@ use crate::role::condition::ConditionKind;
 use crate::role::observe::ServerRunState;
 use crate::spec::{Policy, ReplicationMode, TooFewSync};
 
+/// The agent's view of the current restore or upgrade: the coordinators' command, and the local
+/// worker's progress.
 #[derive(Debug, Default)]
 pub(super) struct AgentCutoverState {
     order: Option<CutoverOrder>,
-    /// The logical upgrade whose copy needs the primary no more.
+    /// ID of the logical upgrade whose staged copy has caught up, and no longer needs the primary
+    /// to run.
     drained: Revision,
-    /// The worker's newest report.
+    /// The worker's newest result: the ID of the restore or upgrade, its phase, and the outcome of
+    /// that phase.
     report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
 }
 
@@ -38,12 +44,13 @@ impl AgentCutoverState {
 }
 
 impl AgentMachine {
-    /// The order of the newest cutover.
+    /// Returns the coordinators' command for the newest restore or upgrade, if there is one.
     pub fn cutover(&self) -> Option<&CutoverOrder> {
         self.cutover.order.as_ref()
     }
 
-    /// The halt that the instance has reached.
+    /// Returns how far the instance has actually stopped for the requested halt. Returns
+    /// `HaltLevel::No` until the halt is complete and no step is running.
     pub fn completed_halt(&self) -> HaltLevel {
         match (self.view.cutover_halt, self.local.run_state()) {
             _ if !self.work.is_idle() => HaltLevel::No,
@@ -55,8 +62,9 @@ impl AgentMachine {
         }
     }
 
-    /// Takes the cutover's order from an instruction that is not in force yet, unless it is older than the
-    /// known one (R2).
+    /// Adopts the restore or upgrade command from a new instruction, unless it is older than the
+    /// command already known. See the halt precedence rule (R2). This must be called before the new
+    /// instruction replaces the current one.
     pub(super) fn update_cutover_order(&mut self, instruction: &Instruction) {
         let known = self.instruction().map(|known| known.read_at);
         let is_late = match (&instruction.cutover, &self.cutover.order) {
@@ -73,7 +81,8 @@ impl AgentMachine {
         }
     }
 
-    /// Puts the halt in force for the next step.
+    /// Decides how far the instance must be halted, for use in choosing the next step. A new
+    /// request to stop the server also interrupts the running step.
     pub(super) fn update_halt(&mut self) {
         let halt = match self.cutover() {
             _ if self.host_shutdown_action() == Some(ShutdownAction::StopPrimary) => {
@@ -99,7 +108,7 @@ impl AgentMachine {
         }
     }
 
-    /// Passes the worker's report on to the nodes.
+    /// Forwards the result from the worker for restores and upgrades to the coordinators.
     pub(super) fn report_cutover(&mut self) {
         let Some((order, (id, stage, said))) = self.cutover().zip(self.cutover.report.as_ref())
         else {
@@ -126,11 +135,13 @@ impl AgentMachine {
         self.set_condition(ConditionKind::HostStops, Some(why.to_owned()));
     }
 
-    /// The next part of the way out; `None`: the host does not shut down.
+    /// Returns what the agent should do next for a shutdown of its host, or `None` if the host is
+    /// not shutting down.
     pub(super) fn host_shutdown_action(&self) -> Option<ShutdownAction> {
         let since = self.local.conditions.since(ConditionKind::HostStops)?;
         let instruction = self.instruction().filter(|_| self.outbox.is_attached);
-        // An aborted rewind costs a clone.
+        // Wait for any running step except a clone. An aborted rewind, for example, would make a
+        // new clone necessary.
         let is_busy =
             self.running_step().is_some_and(|(_, step)| !matches!(step, AgentStep::Clone(_)));
         Some(host_shutdown::next_shutdown_action(host_shutdown::ShutdownFacts {
@@ -147,15 +158,16 @@ impl AgentMachine {
         }))
     }
 
-    /// Whether the primary has stopped for the shutdown of its host. This start of the agent starts no server
-    /// any more.
+    /// Returns true if the server is down and its host is shutting down. This agent process will
+    /// not start the server again.
     pub(super) fn is_down_for_host_shutdown(&self) -> bool {
         self.local.conditions.since(ConditionKind::HostStops).is_some()
             && self.local.run_state() == ServerRunState::Down
     }
 
-    /// Whether an agent that leaves must let its lease lapse, and not close it. Only a lapse proves the end
-    /// of a primary whose commits may wait for no standby, because a receipt does not outlast a reboot.
+    /// Returns true if an exiting agent must let its lease expire instead of releasing it. For a
+    /// primary whose commits may wait for no standby, only the expiry proves that it has stopped,
+    /// because a fence acknowledgement does not survive a reboot.
     pub fn must_let_lease_expire(&self) -> bool {
         let may_be_alone = |it: &Policy| {
             it.mode == ReplicationMode::Lease || it.on_too_few_sync == TooFewSync::Degrade

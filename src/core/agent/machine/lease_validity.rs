@@ -1,5 +1,13 @@
-//! The right to serve writes, by lease (protocol.md C1) and certificate (K), and its consequences: the
-//! fencer's deadline, the pause (E5), and the report in each renewal (C4).
+//! Decides until when the primary may accept writes, and makes the fencer enforce that deadline.
+//!
+//! A primary may accept writes while its lease is valid, under the early holder expiry rule (C1).
+//! In failsafe mode it may also do so on a quorum confirmation (K1): a test commit that its
+//! standbys have acknowledged. This module combines the two into one deadline, at which the fencer
+//! kills PostgreSQL. It removes the deadline when the maintenance pause rule (E5) allows that.
+//!
+//! It also builds the report that each lease renewal carries. If the primary becomes unreachable,
+//! the coordinators decide from the last committed report, under the logged lease expiry rule (C4).
+//! A report must therefore never promise more than the fencer enforces.
 
 use super::{AgentEffect, AgentMachine, AgentNotice, SessionFacts};
 use crate::agent::hold::FailsafeLimit;
@@ -19,38 +27,55 @@ use crate::role::{FencerGuarantee, HolderInstant, HolderReport};
 use crate::spec::{Policy, ReplicationMode};
 use crate::time::{ClockReading, Micros};
 
-/// A disarming that the fencer has not confirmed is asked for again after this long.
+/// How long the agent waits for the fencer to confirm that it has removed its deadline, before
+/// repeating the request.
 const DISARM_RETRY_INTERVAL: Micros = Micros::from_ms(1_000);
 
+/// The agent's view of its permission to accept writes, and of what it last sent to the fencer and
+/// to the lease renewal task.
 #[derive(Debug, Default)]
 pub(super) struct AgentLeaseState {
-    /// Those of the instruction in force, or else those that the previous start has stored (K10).
+    /// The lease settings from the coordinators' current instruction. Until an instruction arrives,
+    /// these are the settings that the agent stored before it restarted, under the failsafe state
+    /// persistence rule (K10).
     pub terms: Option<PrimaryTerms>,
-    /// The ttl of the last session that held the lease.
+    /// TTL of the last session that held the lease.
     pub ttl_ms: u64,
+    /// The lease and the quorum confirmations that permit this primary to accept writes.
     pub write_permission: WritePermission,
+    /// Until when the agent may advertise this instance as the primary.
     pub advertisement: PrimaryValidity,
+    /// Tracks how long the primary may continue in failsafe mode, without the coordinators.
     pub failsafe: FailsafeLimitTracker,
-    /// No renewal is sent, because the disk stalls.
+    /// True while the agent deliberately sends no lease renewals, because the disk is stalled.
     pub is_renewal_suspended: bool,
-    /// The number of the last deadline that the fencer was given.
+    /// Sequence number of the last deadline sent to the fencer.
     deadline_number: RenewalNumber,
-    /// That deadline, unless a disarming followed it.
+    /// The last deadline sent to the fencer. `None` if none was sent, or if the agent has since
+    /// requested its removal.
     armed_until: Option<ClockReading>,
-    /// When the fencer was last asked to give up its deadline, and for which pause.
+    /// When the agent last requested that the fencer remove its deadline, and the revision of the
+    /// maintenance pause that allowed this.
     last_disarm_request: Option<(ClockReading, Revision)>,
-    /// Until when the last pause lets the primary serve without a right.
+    /// Until when the last maintenance pause lets the primary accept writes without a lease or a
+    /// quorum confirmation.
     pause_exempt_until: Option<ClockReading>,
-    /// The renewal that was acknowledged last when the server ended.
+    /// Number of the last renewal that had been acknowledged when the server exited. Only a later
+    /// renewal allows a restart.
     last_renewal_before_exit: Option<RenewalNumber>,
-    /// The shell's orders in force.
+    /// The renewal rate last sent to the agent's I/O layer. This field and the next two are kept so
+    /// that only changes are sent.
     renewal_rate: RenewalRate,
+    /// The report that lease renewals currently carry.
     renewal_report: Option<HolderReport>,
+    /// Revision of the set of synchronous standbys under which the agent currently makes test
+    /// commits. `None` if it makes none.
     test_commit_set: Option<Revision>,
 }
 
 impl AgentLeaseState {
-    /// The fencer has seen deadlines up to `number`.
+    /// Creates the lease state for a fencer that has already received deadlines with sequence
+    /// numbers up to `number`.
     pub fn new(deadline_number: RenewalNumber) -> Self {
         Self {
             failsafe: FailsafeLimitTracker::new(deadline_number),
@@ -59,7 +84,7 @@ impl AgentLeaseState {
         }
     }
 
-    /// The hold limit that renewals promise.
+    /// Returns the failsafe time limit that lease renewals currently promise to the coordinators.
     pub fn reported_failsafe_limit(&self) -> FailsafeLimit {
         FailsafeLimit::from_ms(
             self.renewal_report.as_ref().map_or(0, |report| report.hold_limit_ms),
@@ -83,14 +108,17 @@ impl AgentMachine {
         self.lease.terms = Some(terms);
     }
 
-    /// C1: for how long a right of `ms` may be used, so that the fencer has finished its kill by the end.
+    /// Returns how much of a lease of `ms` milliseconds the primary may use. Under the early holder
+    /// expiry rule (C1), clock drift and the time to kill PostgreSQL are subtracted, so that the
+    /// server is gone before the lease expires.
     pub(super) fn usable_lease_time(&self, ms: u64) -> Micros {
         ClockMargins::PRODUCTION
             .shortened_ttl(ms)
             .saturating_sub(Micros::from_ms(self.setup.fence_budget_ms))
     }
 
-    /// The facts of the present session.
+    /// Returns the state of the agent's current session. `None` if there is no session, or if the
+    /// latest snapshot is of a different session.
     pub(super) fn session(&self) -> Option<SessionFacts> {
         self.facts.session.filter(|session| Some(session.id) == self.session)
     }
@@ -101,13 +129,14 @@ impl AgentMachine {
         };
         let is_confirmed = session.standing == EpochStatus::Held
             || session.standing == EpochStatus::Unconfirmed && leaves_out(Mutant::GrantRenewed);
-        // E4: after an end only a renewal that was acknowledged later counts.
+        // In-place restart rule (E4): after the server has exited, only a renewal that was
+        // acknowledged after the exit counts.
         let is_newer =
             session.deadline.map(|(number, _)| number) > self.lease.last_renewal_before_exit;
         is_confirmed && is_newer && self.agent_state.is_lease_of_current_grant(self.grant)
     }
 
-    /// Judges until when writes may be served, and gives the fencer that deadline.
+    /// Computes until when the primary may accept writes, and sends that deadline to the fencer.
     pub(super) fn update_write_deadline(&mut self) {
         let (now, budget) = (self.now(), self.setup.fence_budget_ms);
         let held = self.session().filter(|_| self.holds_lease());
@@ -143,7 +172,8 @@ impl AgentMachine {
         match (pausing.pause_to_disarm_for().filter(|_| !self.is_rpo_enforced()), until) {
             _ if !self.is_assigned_primary() => {}
             (Some(pause), _) => self.disarm_for_pause(pause),
-            // A new session has no committed renewal yet, but all its renewals will name the pause.
+            // The fencer is already paused, so leave it without a deadline. A new session has no
+            // committed renewal yet, but all of its renewals will report the pause.
             _ if pausing.is_in_effect() => {}
             (None, Some(until)) if !self.should_stay_disarmed() => {
                 self.update_grace_period(until);
@@ -153,17 +183,25 @@ impl AgentMachine {
         }
     }
 
-    /// Whether commits may wait for no standby. Only such a primary serves through a pause without any right,
-    /// because the log cannot replace it without its word. Any other one still needs its certificates: an
-    /// operator can fail over during a pause, and the agent must then close the old primary (K3).
+    /// Returns true if commits may complete without waiting for any standby.
+    ///
+    /// Only such a primary may accept writes during a maintenance pause with neither a lease nor a
+    /// quorum confirmation, because detaching its standbys does not let the coordinators replace
+    /// it. Any other primary still needs quorum confirmations: an operator can fail over during a
+    /// pause, and the agent must then reject clients on the old primary, under the failsafe client
+    /// lockout rule (K3).
     fn can_commit_without_standbys(&self) -> bool {
         self.agent_state.unprotected
             || self.lease.terms.as_ref().is_some_and(|it| it.mode == ReplicationMode::Lease)
     }
 
-    /// Whether the primary may serve without a right, because a pause has disarmed its fencer. After a resume
-    /// that lasts for up to a ttl, in which an agent that has just reconnected gets its lease. Renewals name
-    /// the pause until the fencer is armed again, so the log takes no proof from that time.
+    /// Returns true if the primary may accept writes without a lease, because a maintenance pause
+    /// has removed the fencer's deadline.
+    ///
+    /// This lasts for up to one TTL after the pause ends, so that an agent that has just
+    /// reconnected has time to get its lease. Renewals keep reporting the pause until the fencer
+    /// has a deadline again, so the coordinators cannot mistake a lease expiry in that interval for
+    /// proof that the primary has stopped.
     fn check_pause_exemption(&mut self, pausing: PauseState) -> bool {
         if pausing.is_in_effect() {
             let ttl_ms = self.lease.terms.as_ref().map_or(0, |terms| terms.ttl_ms);
@@ -174,8 +212,12 @@ impl AgentMachine {
             && self.can_commit_without_standbys()
     }
 
-    /// The ttl that a new session needs in order to continue this primary's lease, or 0 if any will do. The
-    /// log refuses a shorter one where an expiry counts (E2), and the policy's may have been lowered.
+    /// Returns the minimum TTL that a new session needs to continue this primary's lease, or 0 if
+    /// any TTL will do.
+    ///
+    /// The policy's TTL may have been lowered since the lease began. Where lease expiry counts as
+    /// proof that the primary has stopped, the coordinators refuse a shorter TTL, under the agent
+    /// takeover rule (E2).
     pub fn min_session_ttl_ms(&self) -> u64 {
         let runs = self.is_assigned_primary()
             && self.local.running
@@ -183,11 +225,14 @@ impl AgentMachine {
         if runs && self.can_commit_without_standbys() { self.lease.ttl_ms } else { 0 }
     }
 
+    /// Returns how far a maintenance pause has progressed: announced, committed in a renewal, or
+    /// applied by the fencer.
     pub(super) fn pause_progress(&self) -> PauseState {
         let pause = self.lease.terms.as_ref().and_then(|terms| terms.disarms_for);
         let fencer = &self.facts.fencer;
         PauseState {
-            // To the log, a primary that has stopped for good is one whose pause is over.
+            // A primary that has stopped for a host shutdown no longer reports the pause, so that
+            // its lease expiry can prove that it has stopped.
             announced: pause
                 .map(|pause| pause.number)
                 .filter(|_| !self.is_down_for_host_shutdown()),
@@ -198,7 +243,8 @@ impl AgentMachine {
         }
     }
 
-    /// What the fencer does with this primary if the agent goes away.
+    /// Returns what the fencer would do to this primary if the agent disappeared. `None` if this
+    /// instance is not the primary.
     pub(super) fn outcome_without_agent(&self) -> Option<AgentLossOutcome> {
         self.is_assigned_primary().then(|| match self.pause_progress().is_in_effect() {
             true => AgentLossOutcome::KeepsRunning,
@@ -207,7 +253,8 @@ impl AgentMachine {
         })
     }
 
-    /// The pause for which the fencer was asked to disarm a moment ago.
+    /// Returns the maintenance pause for which the agent requested the removal of the fencer's
+    /// deadline, if that request is too recent to be repeated.
     fn recent_disarm_request(&self) -> Option<Revision> {
         let recent = self
             .lease
@@ -228,13 +275,16 @@ impl AgentMachine {
         self.disarm(Some(pause));
     }
 
+    /// Requests that the fencer remove its deadline. `pause` is the maintenance pause that allows
+    /// this, or `None` if the reason is that the primary rejects clients.
     pub(super) fn disarm(&mut self, pause: Option<Revision>) {
         self.lease.armed_until = None;
         self.lease.failsafe.record_disarm_request(self.lease.deadline_number);
         self.emit(AgentEffect::Disarm(pause));
     }
 
-    /// K3: whether a primary that is shut to clients may run without a deadline.
+    /// Returns true if a primary that rejects clients may keep running without a fencer deadline.
+    /// See the failsafe client lockout rule (K3).
     fn can_disarm_while_closed(&self) -> bool {
         let may_hold = self.agent_state.allows_failsafe_mode()
             && !self.lease.failsafe.is_limited()
@@ -242,23 +292,28 @@ impl AgentMachine {
         self.lease.terms.as_ref().is_some_and(|terms| may_run_locked_out(terms, may_hold))
     }
 
-    /// Such a primary gets its next deadline with the right to serve. The rest of the right by which it
-    /// served is no reason to kill it.
+    /// Returns true if the primary may not accept writes, has no fencer deadline, and needs none.
+    /// It gets a deadline again when it may accept writes. Setting one earlier, from what remains
+    /// of its old lease, would kill it for no reason.
     fn should_stay_disarmed(&self) -> bool {
         self.lease.armed_until.is_none() && !self.view.may_serve && self.can_disarm_while_closed()
     }
 
-    /// Clients are shut out.
+    /// Removes the fencer's deadline if that is safe for a primary that rejects clients. Call this
+    /// only after clients have been locked out.
     pub(super) fn disarm_if_allowed(&mut self) {
         if self.can_disarm_while_closed() {
             self.disarm(None);
         }
     }
 
+    /// Extends the fencer's deadline to `until` for a running primary, or to the end of the lease
+    /// during a promotion.
     fn extend_fencer_deadline(&mut self, until: ClockReading) {
         let is_primary =
             self.local.running && self.local.data == DataDirState::Present(StartupRole::Primary);
-        // A promotion on a slow disk outlasts the deadline that its step has set. It goes on under the lease.
+        // On a slow disk, a promotion can outlast the deadline that was set when it began. Keep
+        // extending that deadline while the lease is valid.
         let promotes = self.work.may_be_promoted
             && (self.facts.fencer.deadline.is_some() || leaves_out(Mutant::PromotionArmsFirst))
             && !leaves_out(Mutant::PromotionExtended);
@@ -275,6 +330,8 @@ impl AgentMachine {
         }
     }
 
+    /// Records `until` as the fencer's deadline, and returns the request for the fencer with the
+    /// next sequence number.
     pub(super) fn next_fencer_deadline(&mut self, until: ClockReading) -> FencerDeadline {
         (self.lease.armed_until, self.lease.pause_exempt_until) = (Some(until), None);
         self.lease.deadline_number.0 += 1;
@@ -282,15 +339,18 @@ impl AgentMachine {
         FencerDeadline { epoch, number: self.lease.deadline_number, until }
     }
 
-    /// E4: after an end, only a renewal from after that end may start the server again. A renewal from before
-    /// a fence must not start it when that fence is aborted.
+    /// Discards the permission to accept writes after the server has exited, so that only a later
+    /// renewal can restart it. This is the in-place restart rule (E4). Otherwise a renewal from
+    /// before a failover began could restart the old primary when that failover is aborted.
     pub(super) fn drop_write_permission(&mut self) {
         self.lease.write_permission = WritePermission::default();
         self.lease.last_renewal_before_exit =
             self.session().and_then(|it| it.deadline).map(|(number, _)| number);
     }
 
-    /// K2: a refused renewal of the holder sets the latch.
+    /// Stops counting new quorum confirmations once the coordinators have refused the primary's
+    /// lease renewal, under the failsafe latch rule (K2). Otherwise a primary that may be being
+    /// replaced could continue in failsafe mode.
     pub(super) fn latch_on_refused_renewal(&mut self) {
         let void = self.session().filter(|_| self.grant.0 > 0).and_then(|it| it.void_reason);
         if matches!(void, Some(VoidReason::SessionGone | VoidReason::NonceStale)) {
@@ -298,8 +358,11 @@ impl AgentMachine {
         }
     }
 
-    /// In lease mode a primary whose disk stalls lets its lease grow old, so that another instance can write
-    /// soon after the leader gives the disk up. The session of a standby idles.
+    /// Chooses how often the session is renewed. A standby renews less often than a primary.
+    ///
+    /// In lease mode, a primary whose disk is stalled suspends renewals. Little of its lease then
+    /// remains when the Raft leader declares the disk dead, so another instance can take over
+    /// sooner.
     pub(super) fn update_renewal_rate(&mut self) {
         let Some(session) = self.session() else { return };
         let leased = self
@@ -320,7 +383,9 @@ impl AgentMachine {
             ),
         };
         self.lease.is_renewal_suspended = matches!(own, RenewalRate::Rest(_));
-        // Q8: where certificates can replace the lease for good, more renewals would only load late nodes.
+        // Coordinator overload protection rule (Q8): if quorum confirmations can replace the lease
+        // indefinitely, do not speed up after a late renewal. That would only add load to
+        // coordinators that are already slow.
         let instruction =
             self.instruction().filter(|it| it.compares_clocks_rarely || !self.is_renewal_late());
         let own = instruction.map_or(own, |instruction| {
@@ -338,9 +403,12 @@ impl AgentMachine {
         }
     }
 
+    /// Updates the report that lease renewals carry, if it has changed.
     pub(super) fn update_renewal_report(&mut self) {
-        // C4: the answer to a renewal can bring the grant before the instruction does, and the next renewal
-        // names it. Without a report, that renewal would erase the former primary's watermarks.
+        // A renewal response can deliver the grant of the primary role before the instruction does,
+        // and the next renewal then confirms that grant. Without a report, that renewal would erase
+        // the WAL positions recorded for the former primary. So a possible candidate already sends
+        // a report. See the logged lease expiry rule (C4).
         let may_be_granted = self.agent_state.promise.is_some();
         let report = (self.grant.0 > 0 || may_be_granted).then(|| self.build_holder_report());
         if self.lease.renewal_report != report {
@@ -363,7 +431,7 @@ impl AgentMachine {
         HolderReport {
             armed: if is_armed { FencerGuarantee::Armed } else { FencerGuarantee::Weak },
             boot: fencer.boot,
-            // Each renewal fills this in.
+            // Placeholder: each renewal fills in its own send time.
             sent: HolderInstant::default(),
             watermark: self.local.watermark(),
             pause: self.pause_progress().pause_to_report(),
@@ -376,8 +444,9 @@ impl AgentMachine {
         }
     }
 
-    /// K1: a primary makes own commits under the set in force. They go on during a block, and so do the
-    /// probes that run with them.
+    /// Starts or stops the primary's test commits under the current set of synchronous standbys,
+    /// which provide its quorum confirmations (K1). Test commits, and the probes that run with
+    /// them, continue while the agent blocks commits to enforce a hard RPO.
     pub(super) fn update_test_commits(&mut self) {
         let set =
             self.local.sync_set_in_effect.or(self.local.are_commits_blocked.then_some(Revision(0)));

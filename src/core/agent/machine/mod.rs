@@ -1,31 +1,34 @@
-//! The agent's loop, as a pure function from events to effects. The real agent and the simulator both drive
-//! it.
+//! The agent's main loop, written as a deterministic state machine that turns events into effects.
+//! It performs no I/O. That is left to a *shell*, which is either the real agent or the simulator.
 //!
 //! ```text
-//!  nodes, fencer, probes ──> Event ─┐                ┌─> Effect ──> steps, fencer, nodes, disk, log
-//!  clock, session, fencer ─> Facts ─┴─> Machine::on ─┤
-//!                             ▲                      └─> the last effect may be Store or Turn:
-//!                             └───────────────────────── the shell answers it before any other event
+//!  coordinators, fencer, probes ──> event ─┐                   ┌─> effects: run a step, call the
+//!                                          ├─> state machine ──┤   fencer, send a message, write
+//!  clock, session, fencer state ──> facts ─┘                   └─> the state file, write a log line
 //! ```
 //!
-//! The shell carries out the effects of one call in their order. The machine must never act on a promise
-//! that is not on disk (protocol.md B), so it changes its notebook only after [`Event::Stored`].
+//! The shell carries out the effects of each call in order. If the last effect is `Store` or
+//! `Turn`, the shell must answer it before it delivers any other event.
 //!
-//! | file | what it decides |
+//! The agent must never act on a promise that is not on disk, because it would forget that promise
+//! in a crash (section B of `protocol.md`). So the machine adopts a change to the agent state file
+//! only after [`AgentEvent::Stored`] has confirmed the write.
+//!
+//! | Module | Responsibility |
 //! |---|---|
-//! | `orders` | answers and instructions of the nodes, the faults of drills |
-//! | `notes` | which changes of the notebook are stored, and what follows each |
-//! | `rights` | lease, certificates, the fencer's deadline, the contents of renewals |
-//! | `promises` | the witnesses of a hold in lease mode and of a hard RPO, and when commits wait |
-//! | `restart` | the record by which a hold or a pause survives a restart of the agent |
-//! | `grace` | a deliberate stop of the agent, and the fencer's grace period |
-//! | `work` | when a step begins, is aborted, or is tried again |
-//! | `senses` | the consequences of probes, and of the fencer's news |
-//! | `engines` | the same for other engines than PostgreSQL |
-//! | `halt` | cutovers, and the shutdown of the host |
-//! | `outside` | the host of an outside primary that the instance follows |
-//! | `tempo` | when the agent rests, and when it wakes |
-//! | `outbox` | asks, observations, the page for health checks, the next turn |
+//! | `orders` | Replies and instructions from the coordinators, and faults injected by drills |
+//! | `state_writes` | Writes to the agent state file, and the action that follows each |
+//! | `lease_validity` | The lease, quorum confirmations, the fencer's deadline, and the contents of renewals |
+//! | `promises` | Witness standbys for failsafe mode in lease mode and for a hard RPO; blocking commits |
+//! | `restart` | The record that lets failsafe mode or a pause survive a restart of the agent |
+//! | `grace` | A deliberate stop of the agent, and the fencer's grace period |
+//! | `work` | Starting, aborting and retrying steps |
+//! | `probe_results` | Results of probes, and notifications from the fencer |
+//! | `engines` | Results of probes for engines other than PostgreSQL |
+//! | `halt` | Stopping the server for a restore, an upgrade or a host shutdown |
+//! | `outside` | Choosing the host of an external primary to follow |
+//! | `tempo` | Switching between normal and idle polling |
+//! | `outbox` | Requests and reports to the coordinators, health status, and the next wake-up |
 
 mod effect;
 mod engines;
@@ -61,33 +64,38 @@ use crate::role::DesiredRole;
 use crate::role::observe::ServerRunState;
 use crate::time::{ClockReading, Micros};
 
-/// A step or a write of the notebook that failed is tried again after this long.
+/// Delay before the agent retries a failed step or a failed write of its state file.
 pub const RETRY_DELAY: Micros = Micros::from_ms(100);
 
-/// The constants of one start of the agent.
+/// Parameters that stay constant for the lifetime of one agent process.
 #[derive(Clone, Debug)]
 pub struct AgentSetup {
-    /// Names this start (B).
+    /// Identifies this start of the agent to the coordinators. See the start counter rule (B3).
     pub nonce: Nonce,
-    /// The time that the fencer may take to kill the server (C6).
+    /// Time that the fencer is allowed for killing the server, in milliseconds. See the lease
+    /// timing budget rule (C6).
     pub fence_budget_ms: u64,
-    /// The time between two observations while something happens.
+    /// Interval between status reports to the coordinators while the agent is not idle.
     pub report_interval: Micros,
-    /// Names this host and the instance's directory on it; `None`: unknown (K8).
+    /// Identifies this host and the instance's directory on it, or `None` if that is unknown. The
+    /// witness fencing rule (K8) uses it to prove that an earlier primary ran on the same host.
     pub host_id: Option<u64>,
 }
 
-/// One start of an agent.
+/// The state machine of one agent process. It receives events, and returns the effects for the
+/// agent's I/O layer to carry out.
 #[derive(Debug)]
 pub struct AgentMachine {
     setup: AgentSetup,
-    /// As it is on disk. Only the latch may be ahead of the disk.
+    /// The contents of the agent state file. Only the failsafe latch may be set here before it is
+    /// on disk.
     agent_state: AgentState,
     local: LocalInstanceState,
     view: LogView,
     instruction: Option<Box<Instruction>>,
     session: Option<SessionId>,
-    /// The mark under which the session holds the role; 0: it holds none.
+    /// The Raft log revision at which the session was granted the primary's lease, or 0 if it holds
+    /// no lease.
     grant: Revision,
     state_writes: state_writes::StateWrites,
     lease: lease_validity::AgentLeaseState,
@@ -101,20 +109,23 @@ pub struct AgentMachine {
     drill: orders::DrillFaults,
     outside: outside::ExternalFollowState,
     foreign_streams: super::streams::ForeignStreams,
-    /// Of the present call.
+    /// The clock, session and fencer state that were passed in with the event being handled.
     facts: AgentFacts,
     effects: Vec<AgentEffect>,
 }
 
 impl AgentMachine {
-    /// An agent that has stored its start in `book`, and has found `local` on its host.
+    /// Creates the state machine for a new agent process. `agent_state` is the agent state file,
+    /// which must already record this start, and `local` is what the agent found on its host.
     pub fn new(
         setup: AgentSetup,
         agent_state: AgentState,
         mut local: LocalInstanceState,
         facts: AgentFacts,
     ) -> Self {
-        // K8: the server of that epoch ran on this host, and has ended with its fencer.
+        // If the primary of that epoch ran in failsafe mode on this very host and no server is
+        // running now, it must have died with its fencer. That proves it has stopped, under the
+        // witness fencing rule (K8).
         let is_here =
             setup.host_id.is_some_and(|host| agent_state.held_on == Some((agent_state.led, host)))
                 || leaves_out(Mutant::OwnHostProves) && agent_state.held_on.is_some();
@@ -146,13 +157,15 @@ impl AgentMachine {
         machine
     }
 
-    /// Takes one event, with facts that were read after the effects of the last call.
+    /// Handles one event, and returns the effects to carry out in order. `facts` must have been
+    /// read after the effects of the previous call were carried out.
     pub fn handle_event(&mut self, event: AgentEvent, facts: AgentFacts) -> Vec<AgentEffect> {
         debug_assert_eq!(self.is_storing(), matches!(event, AgentEvent::Stored(_)), "{event:?}");
         self.facts = facts;
         self.track_possible_commits();
         self.dispatch_event(event);
-        // An effect may change the facts, and a turn must not go by the old ones.
+        // Carrying out an effect may change the facts. So if the event produced any effects,
+        // request fresh facts before making further decisions.
         if self.effects.is_empty() {
             self.run_iteration();
         } else {
@@ -196,7 +209,8 @@ impl AgentMachine {
         }
     }
 
-    /// Brings the notebook up to date, judges the right to serve, begins the next step, and reports.
+    /// Runs one iteration of the main loop: updates the agent state file, decides whether the
+    /// primary may accept writes, starts the next step, and reports to the coordinators.
     fn run_iteration(&mut self) {
         if self.host_shutdown_action() == Some(ShutdownAction::Go) {
             self.interrupt_step();
@@ -252,50 +266,57 @@ impl AgentMachine {
         self.facts.now
     }
 
-    /// Whether `at` has come. No time has always come.
+    /// Returns true if the time `at` has been reached, or if `at` is `None`.
     fn is_time_reached(&self, at: Option<ClockReading>) -> bool {
         at.is_none_or(|at| !self.now().is_before(at))
     }
 
-    /// This instance.
+    /// Returns the name of this agent's instance.
     pub fn me(&self) -> &InstanceName {
         &self.local.instance_name
     }
 
-    /// The notebook in force.
+    /// Returns the current contents of the agent state file.
     pub fn agent_state(&self) -> &AgentState {
         &self.agent_state
     }
 
-    /// The agent's knowledge of its database.
+    /// Returns what the agent knows about its local database server.
     pub fn local(&self) -> &LocalInstanceState {
         &self.local
     }
 
-    /// The instruction in force.
+    /// Returns the current instruction from the coordinators, or `None` if this agent process has
+    /// not received one yet.
     pub fn instruction(&self) -> Option<&Instruction> {
         self.instruction.as_deref()
     }
 
-    /// The mark for which the shell reads [`SessionFacts`].
+    /// Returns the Raft log revision at which the session was granted the primary's lease, or 0 if
+    /// it holds none. The caller reads [`SessionFacts`] for this grant.
     pub fn grant(&self) -> Revision {
         self.grant
     }
 
-    /// The lease and the newest certificate.
+    /// Returns the primary's permission to accept writes: its lease and its newest quorum
+    /// confirmation.
     pub fn write_permission(&self) -> WritePermission {
         self.lease.write_permission
     }
 
-    /// The step that runs.
+    /// Returns the step that is running, if any.
     pub fn running_step(&self) -> Option<(StepId, &AgentStep)> {
         self.work.running_step.as_ref().map(|(id, step)| (*id, step))
     }
 
-    /// The instances to probe. While replication has failed for a while these are all others, so that the
-    /// leader learns whether another primary would have standbys.
+    /// Returns the other instances whose reachability this agent should probe.
+    ///
+    /// While replication is failing, this is every other instance, so that the Raft leader learns
+    /// whether a different primary could reach enough standbys.
     pub fn peers_to_probe(&self) -> Vec<&crate::spec::InstanceSpec> {
-        /// A failover for a dead primary has begun by then, and no probe delays its promotion.
+        /// How long the upstream must be silent before a standby probes all other instances. If the
+        /// primary is dead, the failover has begun by then, so the extra probes cannot delay the
+        /// promotion.
         const UPSTREAM_SILENCE_MS: u64 = 1_200;
         let Some(instruction) = self.instruction() else { return Vec::new() };
         let is_cut_off = match (self.order(), self.local.run_state()) {
@@ -317,13 +338,15 @@ impl AgentMachine {
         }
     }
 
-    /// Whether the directive in force makes this instance the primary.
+    /// Returns true if the coordinators have assigned the primary role to this instance. It may not
+    /// have been promoted yet.
     pub fn is_assigned_primary(&self) -> bool {
         matches!(self.order(), Some(DesiredRole::Lead { .. }))
     }
 
-    /// Whether this primary may work for its site. Before its first commit under the present epoch, a commit
-    /// that returns proves nothing.
+    /// Returns true if this instance is the primary of one half of an active-active pair, and is
+    /// ready to do that site's work. It must first have committed in the current epoch, because
+    /// until then a successful commit proves nothing about the synchronous standbys.
     pub fn is_ready_site_primary(&self) -> bool {
         self.is_assigned_primary()
             && self.local.run_state() == ServerRunState::Primary

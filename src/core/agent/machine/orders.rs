@@ -1,4 +1,6 @@
-//! The machine's side of the link: sessions, answers and instructions.
+//! Handles what the agent receives from the coordinators: new sessions, replies to its requests,
+//! and instructions. An instruction takes effect only after its desired role has been written to
+//! the agent state file. This module also injects the faults that failover drills request.
 
 use super::state_writes::StateWriteReason;
 use super::{AgentEffect, AgentMachine, AgentNotice};
@@ -13,22 +15,27 @@ use crate::role::{DesiredRole, FenceAckKind};
 use crate::spec::FollowPolicy;
 use crate::time::{ClockReading, Micros};
 
-/// An instance that is down waits so long for its upstream's promotion. It must not wait longer, because it
-/// may be the standby that the first commit waits for.
+/// How long a stopped instance waits for its new upstream to be promoted before it proceeds anyway.
+/// It must not wait longer, because the new primary's first commit may be waiting for this very
+/// standby.
 const UPSTREAM_PROMOTION_WAIT: Micros = Micros::from_ms(150);
 
-/// The faults that drills order. The agent causes each one at most once, and confirms it when it has hit.
+/// Tracks the faults that failover drills request. The agent injects each fault at most once, and
+/// confirms it to the coordinators after it has taken effect.
 #[derive(Debug, Default)]
 pub(super) struct DrillFaults {
-    /// The newest fault, with the incarnation of the cluster; `None` before the first instruction.
+    /// The cluster incarnation and revision up to which faults have been handled. `None` until the
+    /// first instruction arrives.
     handled_up_to: Option<(u64, Revision)>,
-    /// A kill whose end the fencer has not reported yet.
+    /// ID of a fault that killed the postmaster, until the fencer reports that the server has
+    /// exited.
     pending_kill: Option<Revision>,
-    /// The newest fault that has hit.
+    /// ID of the newest fault that has taken effect.
     pub last_completed: Revision,
-    /// The agent renews nothing until then.
+    /// The end of a simulated network partition. The agent sends no lease renewals before this
+    /// time.
     pub link_cut_until: ClockReading,
-    /// A cut of replication, and its end.
+    /// ID and end time of a fault that is interrupting this standby's replication.
     replication_cut: Option<(Revision, ClockReading)>,
 }
 
@@ -66,7 +73,8 @@ impl AgentMachine {
 
     pub(super) fn on_hello_refused(&mut self, is_transient: bool, is_quarantined: bool) {
         self.view.is_start_accepted &= is_transient;
-        // B: an instance that forgot its promises must neither stream nor acknowledge.
+        // A quarantined instance may have lost its promises in a disk rollback, so it must not
+        // stream or acknowledge commits. See the start counter rule (B3).
         if is_quarantined && self.local.running {
             self.interrupt_step();
             if self.work.running_step.is_none() {
@@ -75,12 +83,16 @@ impl AgentMachine {
         }
     }
 
+    /// Adopts the grant with revision `mark` for the current session, so that lease renewals
+    /// confirm it.
     pub(super) fn adopt_grant(&mut self, mark: Revision) {
-        // The log numbers sessions and grants in one sequence. So a mark from before this session belongs to
-        // an earlier session. A renewal that named it would confirm a grant that this session never got.
+        // Session IDs and grants are both Raft log revisions, so a grant older than this session
+        // belongs to an earlier session. Ignore it, or a renewal would confirm a grant that this
+        // session never received.
         if self.session.is_some_and(|session| mark.0 > session.0) && mark != self.grant {
             self.grant = mark;
-            // C4: the first renewal that names the grant must carry the holder's report.
+            // Set the report first, because the first renewal that confirms the grant must already
+            // carry it. See the logged lease expiry rule (C4).
             self.update_renewal_report();
             self.emit(AgentEffect::Granted(mark));
         }
@@ -103,7 +115,8 @@ impl AgentMachine {
         self.store_state(agent_state, StateWriteReason::Directive(instruction, taken));
     }
 
-    /// Puts an instruction in force whose directive the notebook has judged.
+    /// Puts an instruction into effect after the agent state file has been updated, unless `taken`
+    /// says that its desired role is outdated.
     pub(super) fn apply_instruction(
         &mut self,
         instruction: Box<Instruction>,
@@ -155,7 +168,8 @@ impl AgentMachine {
         (self.local.diverged, self.local.replayed_end, self.view.committed_fence_ack) =
             (None, None, None);
         self.local.relay = Default::default();
-        // A primary has no history to compare with before its promotion.
+        // A stopped standby briefly waits for the new primary's promotion, because until then there
+        // is no new timeline history to compare with.
         let follows = matches!(instruction.directive.order, DesiredRole::Follow { .. });
         let waits =
             follows && !instruction.promoted && self.local.run_state() == ServerRunState::Down;
@@ -169,7 +183,8 @@ impl AgentMachine {
         (view.timeline, view.is_expected_primary, view.maintenance_task) =
             (instruction.timeline, instruction.is_expected_primary, instruction.maintenance_task);
         view.promoted_epoch = if instruction.promoted { instruction.epoch } else { Epoch::NONE };
-        // An announced switchover closes the routes itself.
+        // Closed routes are expected while a switchover is being prepared, because the switchover
+        // closes them itself.
         view.is_route_closed = instruction.promoted
             && !instruction.routes_open
             && instruction.fence.is_none()
@@ -188,7 +203,8 @@ impl AgentMachine {
             .collect();
         view.instances_by_address
             .extend(instruction.external_primary().into_iter().flat_map(FollowPolicy::named_hosts));
-        // The stream takes another login or another slot.
+        // The settings for following the external primary have changed, so the standby must
+        // reconnect with a different login or slot.
         let was = self.instruction.as_ref().and_then(|was| was.external_primary());
         if was.zip(instruction.external_primary()).is_some_and(|(was, now)| was != now) {
             self.local.record_streams_renamed(true, false);
@@ -196,21 +212,24 @@ impl AgentMachine {
         }
     }
 
-    /// A fault in the first instruction is not caused: an earlier start of the agent may have done that.
+    /// Injects a drill's fault, if it is new. A fault in the first instruction that this process
+    /// receives is skipped, because the previous agent process may already have injected it.
     fn inject_drill_fault(&mut self, at: (u64, Revision), fault: Option<(Revision, DrillFault)>) {
         let before = *self.drill.handled_up_to.get_or_insert(at);
         let Some((id, fault)) = fault.filter(|(id, _)| (at.0, *id) > before) else { return };
         self.drill.handled_up_to = Some((at.0, id));
         self.log(AgentNotice::Drilled(fault));
         match fault {
-            // The agent must learn of the end as of any other crash, or the drill would rehearse nothing.
+            // Kill only the postmaster, and let the agent discover that like any other crash.
+            // Otherwise the drill would not test failure detection.
             DrillFault::Kill => {
                 self.drill.pending_kill = Some(id);
                 self.emit(AgentEffect::KillPostmaster);
             }
             DrillFault::Cut { seconds } => {
                 let lasts = Micros::from_ms(u64::from(seconds) * 1_000);
-                // The first observation after the cut confirms it.
+                // The fault can be marked as done now, because the coordinators see that only in
+                // the first status report after the agent reconnects.
                 (self.drill.last_completed, self.drill.link_cut_until) =
                     (id, self.now().plus(lasts));
                 self.outbox.is_attached = false;
@@ -223,7 +242,8 @@ impl AgentMachine {
         }
     }
 
-    /// A cut of replication ends with its time, or with its order.
+    /// Ends a drill's interruption of replication once its time is up, or once the coordinators no
+    /// longer request it.
     pub(super) fn expire_replication_cut(&mut self) {
         let (now, ordered) = (
             self.now(),

@@ -1,4 +1,7 @@
-//! The machine's words: its start, asks and observations for the nodes, and the page for health checks.
+//! Produces everything that the agent reports: the description of its start, its requests and
+//! periodic status reports (observations) to the coordinators, and the local status that health
+//! checks read. It also suppresses duplicate requests, and decides when the main loop wakes up
+//! next.
 
 use std::collections::BTreeMap;
 
@@ -15,85 +18,95 @@ use crate::role::{AgentStart, FenceAckKind, FencerGuarantee, Position, Receipt};
 use crate::site::{SiteFact, SiteReport};
 use crate::time::{ClockReading, Micros};
 
-/// An ask without an answer is sent again after this long.
+/// An unanswered request to the coordinators may be sent again after this long.
 const RESEND_REQUEST_AFTER: Micros = Micros::from_ms(2_000);
-/// A calm agent's observation waits so long for a query of the server that is late.
+/// How long an idle agent delays its status report to wait for a late poll of the server.
 const LATE_POLL_WAIT: Micros = Micros::from_ms(10);
-/// The time between two turns while something happens.
+/// Interval between iterations of the main loop while the agent is busy.
 const BUSY_TICK: Micros = Micros::from_ms(20);
-/// With one of these conditions a standby takes no reads.
+/// The health conditions under which a standby should receive no read traffic.
 const NO_READ_CONDITIONS: [ConditionKind; 3] =
     [ConditionKind::ReplayPaused, ConditionKind::ReplayDelayed, ConditionKind::ApplicationRefused];
 
-/// The state of the instance, for health checks and for operators on the host.
+/// The status of the instance, as served to health checks and to operators on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalStatus {
-    /// A change of this part is news for the nodes too.
+    /// The fields that rarely change. Any change to them triggers an immediate status report to the
+    /// coordinators.
     pub summary: LocalStatusSummary,
-    /// For how long the instance may be named the primary (S8).
+    /// For how long the instance may be advertised as the primary. See the route freshness rule
+    /// (S8).
     pub primary_validity: PrimaryValidity,
-    /// The end of the session, while a node hears the agent.
+    /// Until when the agent's session with the coordinators is known to be alive. `None` while the
+    /// agent is not connected to a coordinator.
     pub renewed_until: Option<ClockReading>,
-    /// The end of the flushed WAL.
+    /// The end of the flushed WAL, if it is known.
     pub position: Option<Position>,
-    /// The WAL of the primary that is not replayed here.
+    /// Bytes of the primary's WAL that this standby has not replayed yet.
     pub lag_bytes: u64,
 }
 
-/// The part of the page that seldom changes.
+/// The part of an instance's local status that rarely changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalStatusSummary {
-    /// The state of the server.
+    /// Whether the server is down, starting, stopping, being rebuilt, or running as a standby or a
+    /// primary.
     pub run: ServerRunState,
-    /// The primary takes writes.
+    /// True if the instance is a primary that accepts writes.
     pub accepts_writes: bool,
-    /// It does so by certificates alone (K).
+    /// True if the primary accepts writes without a lease, because it is in failsafe mode or the
+    /// service is paused.
     pub serves_without_lease: bool,
-    /// The standby lets readers in.
+    /// True if the instance is a standby that accepts client connections.
     pub admits_readers: bool,
-    /// Routers should send readers there.
+    /// True if routers should send read traffic to this standby.
     pub is_read_target: bool,
-    /// The server answers queries and logins.
+    /// True if the server answers queries and accepts test logins.
     pub is_responsive: bool,
-    /// The standby streams.
+    /// True if the standby is streaming WAL from its upstream.
     pub is_streaming: bool,
-    /// Commits wait for this standby.
+    /// True if the instance is a synchronous standby.
     pub is_sync: bool,
-    /// The last epoch that the instance has led.
+    /// The last epoch in which this instance was the primary.
     pub last_primary_epoch: Epoch,
-    /// The timeline on which the WAL ends.
+    /// The timeline ID at the end of the WAL, or 0 if it is unknown.
     pub timeline: u32,
-    /// The declared share of the reads.
+    /// This instance's share of the read traffic, if the policy declares one.
     pub read_weight: Option<u32>,
-    /// The step that runs, or the reason why none does.
+    /// A description of the running step, or of the reason why the agent cannot proceed. Empty if
+    /// the agent is idle.
     pub activity: String,
-    /// The last failure.
+    /// The message of the last failure, or an empty string if there is none.
     pub problem: String,
-    /// The conditions, each with its sentence.
+    /// The health conditions that currently apply, each with its message.
     pub conditions: Vec<(ConditionKind, String)>,
-    /// A node hears the agent.
+    /// True if the agent is connected to a coordinator.
     pub is_attached: bool,
-    /// The server cannot outlive the fencer.
+    /// True if the database server cannot outlive the fencer.
     pub is_armed: bool,
-    /// The fencer's figures.
+    /// The fencer's timing figures and capabilities, for display to operators.
     pub guard: FencerSummary,
 }
 
+/// Tracks what the agent has sent to the coordinators, and what it still has to send.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub is_attached: bool,
-    /// The server answered a query since the last turn.
+    /// True if the database server has answered a poll since the last iteration of the main loop.
     pub has_polled: bool,
-    /// The nodes know where the WAL ends, if there is any.
+    /// True if the coordinators have been told where this instance's WAL ends, or if it has no
+    /// data. If false, the agent sends its start message again once the position is known.
     pub has_reported_wal_end: bool,
-    /// When something last happened that could not wait for the next observation.
+    /// When the agent last had a change that could not wait for the next periodic status report.
     pub last_urgent_change_at: ClockReading,
-    /// The newest report of the worker of verifications.
+    /// The newest report from the background worker for data verification.
     pub verify_report: Option<Box<crate::verify::VerifyReport>>,
     pending_requests: BTreeMap<RequestTopic, (AgentLogRequest, ClockReading)>,
     request_count: u64,
+    /// When the last status report was sent, or `None` if the next one is due immediately.
     last_report_at: Option<ClockReading>,
-    /// The rest that the last observation has announced.
+    /// The idle reporting interval that the last status report announced to the coordinators, or
+    /// `None` if it announced none.
     announced_idle_interval: Option<Micros>,
     read_grace: ReadGrace,
     local_status: LocalStatus,
@@ -110,7 +123,8 @@ impl Outbox {
         self.report_now();
     }
 
-    /// The next turn sends an observation.
+    /// Makes the next iteration of the main loop send a status report, without waiting for the
+    /// reporting interval.
     pub fn report_now(&mut self) {
         self.last_report_at = None;
     }
@@ -123,8 +137,9 @@ impl Outbox {
         self.pending_requests.get(&topic).map(|(ask, _)| ask)
     }
 
-    /// The log has an ask, so the others may be sent again. Reports of sites, cutovers and verifications are
-    /// not: the next instruction says whether the log has them.
+    /// Forgets the pending requests after one was committed, so that the others may be sent again
+    /// at once. Reports about active-active sites, restores, upgrades and verifications stay
+    /// pending, because the next instruction shows whether the Raft log has them.
     pub fn clear_pending_requests(&mut self) {
         self.pending_requests.retain(|_, (ask, _)| {
             matches!(
@@ -136,12 +151,14 @@ impl Outbox {
 }
 
 impl AgentMachine {
-    /// The page, as of the last turn.
+    /// Returns the instance's status for health checks, as of the last iteration of the main loop.
     pub fn local_status(&self) -> &LocalStatus {
         &self.outbox.local_status
     }
 
-    /// The facts by which the log judges this start (B).
+    /// Builds the message with which the coordinators validate this start of the agent. It
+    /// describes the agent's start counter, disk, data and fencer. See the start validation rule
+    /// (B4).
     pub(super) fn build_start_message(&mut self, session: SessionId) -> Box<AgentStart> {
         let data = self.local.data_identity(self.agent_state.led);
         self.outbox.has_reported_wal_end = data.is_none_or(|data| data.position.is_some());
@@ -161,7 +178,9 @@ impl AgentMachine {
         })
     }
 
-    /// The agent finds the end of a stopped server's WAL only after its start was accepted.
+    /// Sends the start message again once the end of the WAL is known. The first message may lack
+    /// it, because the agent reads the WAL of a stopped server only after its start has been
+    /// accepted.
     pub(super) fn report_wal_end(&mut self) {
         let is_due = self.view.is_start_accepted
             && !self.outbox.has_reported_wal_end
@@ -172,6 +191,8 @@ impl AgentMachine {
         }
     }
 
+    /// Sends the promise stored in the agent state file to the coordinators, as a fence
+    /// acknowledgement.
     pub(super) fn send_receipt(&mut self) {
         let Some(promise) = &self.agent_state.promise else { return };
         let receipt = Receipt {
@@ -207,7 +228,9 @@ impl AgentMachine {
         }
     }
 
-    /// A result is sent until its order ends. Progress is sent once, because newer progress follows.
+    /// Sends the data verification's report to the coordinators. A final result is repeated for as
+    /// long as the verification is requested. A progress report is sent only once, because a newer
+    /// one will follow.
     pub(super) fn report_verification(&mut self) {
         let Some(report) = self.outbox.verify_report.take() else { return };
         let order = self.instruction().and_then(|instruction| instruction.verify.as_ref());
@@ -220,7 +243,8 @@ impl AgentMachine {
         }
     }
 
-    /// Sends an ask, unless the same one is under way.
+    /// Sends a request to the coordinators, unless the agent is disconnected or an identical
+    /// request was sent recently.
     pub(super) fn send_request(&mut self, topic: RequestTopic, ask: AgentLogRequest) {
         let (now, outbox) = (self.facts.now, &mut self.outbox);
         let is_same = |(asked, at): &(AgentLogRequest, ClockReading)| {
@@ -234,12 +258,14 @@ impl AgentMachine {
         self.emit(AgentEffect::Ask(self.outbox.request_count, ask));
     }
 
-    /// Sends an observation, when it is time or something has happened.
+    /// Sends a status report to the coordinators if the reporting interval has passed, or if an
+    /// urgent change has occurred.
     pub(super) fn send_observation_if_due(&mut self) {
         let (now, has_polled) = (self.now(), std::mem::take(&mut self.outbox.has_polled));
         let every = self.observation_interval(has_polled);
         let is_early = self.outbox.last_report_at.is_some_and(|at| now.since(at) < every);
-        // The leader would take the old look of a standby that has just woken for a new one.
+        // A standby that has just left idle polling briefly waits for a fresh poll of its server.
+        // Otherwise the Raft leader would mistake the old result for a current one.
         let awaits_poll = self.local.run_state() == ServerRunState::Standby
             && now.since(self.polling.idle_ended_at) < BUSY_TICK
             && now.since(self.local.poll_started_at) > TICK_INTERVAL;
@@ -273,8 +299,9 @@ impl AgentMachine {
         });
     }
 
-    /// The time from one observation to the next. Unless the agent is busy, an observation follows a query of
-    /// the server, or else the turn's own timer.
+    /// Returns the interval from one status report to the next. An idle agent normally reports
+    /// right after a poll of the server, and falls back on the main loop's timer if that poll is
+    /// late.
     fn observation_interval(&self, has_polled: bool) -> Micros {
         let (usual, idle_interval) = (
             self.setup.report_interval,
@@ -284,7 +311,8 @@ impl AgentMachine {
         let stalls = self.local.is_serving_primary()
             && self.local.logins_failing_since.is_some_and(is_young);
         match (self.poll_mode(), self.outbox.announced_idle_interval) {
-            // The leader reads the time of a stall from the observations.
+            // Report more often during a stall, because the Raft leader learns the stall's duration
+            // from these reports.
             _ if self.lease.is_renewal_suspended || stalls => Micros(usual.0 / 4),
             (PollingMode::Busy, _) => usual,
             _ if has_polled => Micros(idle_interval.0 * 7 / 8),
@@ -293,6 +321,8 @@ impl AgentMachine {
         }
     }
 
+    /// Updates the local status that health checks read, and triggers a status report to the
+    /// coordinators if its summary has changed.
     pub(super) fn update_local_status(&mut self) {
         let (now, local, is_attached) = (self.now(), &self.local, self.outbox.is_attached);
         let (run, primary_validity, position) = (
@@ -302,7 +332,8 @@ impl AgentMachine {
         );
         let (admits_readers, is_streaming) =
             (local.accepts_clients && run == ServerRunState::Standby, local.is_streaming());
-        // A node that has lost the other nodes hears the agent too, but renews nothing.
+        // Being connected is not enough: a coordinator that has lost its quorum still accepts the
+        // agent's connection, but cannot renew its session.
         let renewed_until = self.session().and_then(|it| it.heard_until).filter(|_| is_attached);
         let is_heard = renewed_until.is_some_and(|until| now.is_before(until));
         let is_steady = self.outbox.read_grace.update(is_streaming, is_heard, now);
@@ -347,7 +378,9 @@ impl AgentMachine {
             LocalStatus { summary, primary_validity, renewed_until, position, lag_bytes };
     }
 
-    /// A calm agent sleeps until its next observation. A primary's agent also watches its right.
+    /// Schedules the next iteration of the main loop. An idle agent sleeps until its next status
+    /// report, but a primary's agent wakes often enough to notice that its permission to accept
+    /// writes is about to expire.
     pub(super) fn schedule_next_iteration(&mut self) {
         let (now, every) = (self.now(), self.observation_interval(false));
         let most = if self.is_assigned_primary() || self.poll_mode() == PollingMode::Idle {

@@ -1,4 +1,7 @@
-//! The machine of an instance that follows an outside primary (protocol.md O).
+//! The part of the agent's state machine that follows an external primary, which Regent does not
+//! manage (section O of `protocol.md`). It uses the results of probing the external hosts to choose
+//! the host to stream from, limits repeated clones, and reports the external primary's state to the
+//! coordinators.
 
 use super::AgentMachine;
 use crate::agent::outside::{ExternalSourceTracker, LocalSourceCopy, SourceProbeRound};
@@ -8,20 +11,23 @@ use crate::id::Epoch;
 use crate::role::condition::ConditionKind;
 use crate::role::outside::SourceReport;
 
-/// O1: each clone loads the source, so the agent gives up after so many that led to no stream.
+/// Maximum number of consecutive clones after which the standby still could not stream. The agent
+/// then gives up, because each clone puts load on the external primary. See the external source
+/// selection rule (O1).
 const MAX_FAILED_CLONES: u32 = 3;
 const WAL_REMOVED_MESSAGE: &str = "after every clone, the source removed WAL before this standby could \
     stream it; not cloning again. Set policy.follow.slot_prefix, or raise wal_keep_size on the \
     source and restart this agent";
 
+/// The state of an instance that replicates from an external primary.
 #[derive(Debug, Default)]
 pub(super) struct ExternalFollowState {
     pub source: ExternalSourceTracker,
-    /// Why this host can have no copy of the source.
+    /// The reason why this host cannot be a standby of the external primary, or `None` if it can.
     cannot_follow: Option<String>,
-    /// The last host that the instance has followed.
+    /// The last decision to follow an external host. It is kept to detect a change of host.
     followed: Option<ExternalFollowAction>,
-    /// The clones since the instance last streamed.
+    /// Number of clones made since the instance last streamed from the external primary.
     pub clone_count: u32,
 }
 
@@ -49,7 +55,8 @@ impl AgentMachine {
         }
     }
 
-    /// Chooses the host to follow.
+    /// Chooses which host of the external primary to follow, and sets a health condition if there
+    /// is a problem with that primary.
     pub(super) fn choose_external_source(&mut self) {
         let order = self
             .instruction()
@@ -57,7 +64,9 @@ impl AgentMachine {
             .and_then(|it| it.outside);
         let (aim, fault) = match (order, &self.outside.cannot_follow) {
             (None, _) => (ExternalFollowAction::None, None),
-            // A restored log does not know of the takeover, and the first grant is due.
+            // This instance already has an epoch, so its service has taken over from the external
+            // primary. The coordinators were restored from a backup that predates the takeover, and
+            // will now choose a first primary, so report no fault.
             (Some(_), Some(_)) if self.agent_state.directive_number().epoch != Epoch::NONE => {
                 (ExternalFollowAction::None, None)
             }
@@ -74,7 +83,8 @@ impl AgentMachine {
                     .choose_action(order.takeover_revision, describe_own_copy(&self.local))
             }
         };
-        // As for a new directive: the comparison and the steps were for another upstream.
+        // The external host has changed. As for a new desired role, discard the divergence check
+        // and the step in progress, because they applied to the previous upstream.
         if matches!(aim, ExternalFollowAction::Follow(_))
             && self.outside.followed.replace(aim.clone()).is_some_and(|it| it != aim)
         {
@@ -84,7 +94,9 @@ impl AgentMachine {
                 self.interrupt_step();
             }
         }
-        // The source keeps no WAL for this copy unless a slot is declared, so a comparison ages at once.
+        // Unless a slot is declared, the external primary retains no WAL for this standby. A
+        // successful divergence check therefore goes stale quickly, and is repeated while the
+        // standby is not streaming.
         if matches!(aim, ExternalFollowAction::Follow(_)) && self.local.is_streamless(self.now()) {
             self.local.diverged.take_if(|has_diverged| !*has_diverged);
         }

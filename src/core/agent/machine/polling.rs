@@ -1,4 +1,9 @@
-//! When the agent rests, and when it wakes (protocol.md Q).
+//! Decides when the agent switches to idle polling, and when it returns to normal polling.
+//!
+//! While its instance is healthy and nothing changes, the agent probes and reports less often,
+//! which reduces the load on the coordinators. Under the immediate fault reporting rule (Q2), the
+//! first bad probe result ends idle polling and is reported at once, so that idle polling does not
+//! delay a failover.
 
 use super::{AgentEffect, AgentMachine};
 use crate::agent::ServerSnapshot;
@@ -10,26 +15,27 @@ use crate::role::DesiredRole;
 use crate::role::observe::ServerRunState;
 use crate::time::{ClockReading, Micros};
 
-/// A primary's agent turns at least this often.
+/// Longest interval between two runs of the state machine in a primary's agent.
 pub(super) const MAX_PRIMARY_TICK_INTERVAL: Micros = Micros::from_ms(300);
 
+/// How often the agent currently probes and reports, and when that last had reason to change.
 #[derive(Debug, Default)]
 pub(super) struct AgentPollingState {
     pub poll_mode: PollingMode,
-    /// When the agent last had a doubt.
+    /// When the agent last saw a sign of a possible fault.
     pub last_suspected_at: ClockReading,
-    /// When its last rest ended.
+    /// When the agent last left idle polling.
     pub idle_ended_at: ClockReading,
     has_idle_commit_rate: bool,
 }
 
 impl AgentMachine {
-    /// How often the agent probes and reports.
+    /// Returns how often the agent currently probes and reports.
     pub fn poll_mode(&self) -> PollingMode {
         self.polling.poll_mode
     }
 
-    /// Whether test commits may be seldom.
+    /// Returns true if the agent may make its test commits at the reduced rate of idle polling.
     pub fn has_idle_commit_rate(&self) -> bool {
         self.polling.has_idle_commit_rate
     }
@@ -48,7 +54,8 @@ impl AgentMachine {
                     .lease
                     .advertisement
                     .is_valid_at(now.plus(CLIENT_LOCKOUT_LEAD).plus(MAX_PRIMARY_TICK_INTERVAL));
-        // An operator who has chosen another interval gets that interval.
+        // Idle polling applies only with the default report interval. If an operator has configured
+        // a different interval, respect it.
         let instruction = self.instruction().filter(|_| {
             idle_polling::idle_report_interval(self.setup.report_interval) == TICK_INTERVAL
         });
@@ -64,7 +71,8 @@ impl AgentMachine {
             self.outbox.report_now();
             self.emit(AgentEffect::PollServer);
         }
-        // Q5. Only the commits hurry: more reports would add to the load of nodes that are late.
+        // Late renewal fallback rule (Q5): when a renewal is late, speed up only the test commits.
+        // More reports would add load to coordinators that are already slow.
         let allows_rare_commits =
             poll_mode.idle_polling_interval().is_some() && !self.is_renewal_late();
         if (poll_mode, allows_rare_commits)
@@ -76,14 +84,16 @@ impl AgentMachine {
         }
     }
 
-    /// Whether this primary may soon need a certificate.
+    /// Returns true if this primary's last acknowledged renewal is so old that it may soon need a
+    /// quorum confirmation in place of its lease.
     pub(super) fn is_renewal_late(&self) -> bool {
         let sent = self.session().filter(|_| self.holds_lease()).and_then(|it| it.renewed_at);
         self.is_assigned_primary()
             && sent.is_none_or(|sent| self.now().since(sent) >= RENEWAL_LATE_AFTER)
     }
 
-    /// Q2: whether the newest result of each probe is good.
+    /// Returns true if the instance is in its desired role and the latest result of every probe is
+    /// good. Anything else ends idle polling, under the immediate fault reporting rule (Q2).
     fn are_probes_healthy(&self) -> bool {
         let local = &self.local;
         let does_its_part = match (self.order(), local.run_state()) {
@@ -105,7 +115,8 @@ impl AgentMachine {
             && self.work.is_idle()
     }
 
-    /// Commits wait if the sync set still lacks WAL that the primary had at the look before.
+    /// Ends idle polling if too few synchronous standbys are streaming and have flushed the WAL
+    /// that the primary had at the previous poll. In that case commits are waiting.
     pub(super) fn check_sync_standby_progress(&mut self, seen: &ServerSnapshot) {
         let (Some(DesiredRole::Lead { set }), Some(before)) = (self.order(), self.local.position())
         else {

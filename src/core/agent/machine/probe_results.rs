@@ -1,4 +1,8 @@
-//! The consequences of the probes' results, and of the fencer's news.
+//! Applies probe results and the fencer's notifications to the agent's state machine.
+//!
+//! Probes report the server's state, logins, test commits and health problems. The fencer reports
+//! that a server has exited. The handlers here update the agent's view of its instance, and trigger
+//! an immediate report to the Raft leader when a change could matter for a failover.
 
 use super::{AgentEffect, AgentMachine, AgentNotice, ProbeOutcome, ServerEnd};
 use crate::agent::streams::ReplicationConnection;
@@ -12,6 +16,7 @@ use crate::spec::{EngineKind, ReplicationMode};
 use crate::time::ClockReading;
 
 impl AgentMachine {
+    /// Updates the agent's state with the result of one probe.
     pub(super) fn handle_probe_result(&mut self, result: ProbeOutcome) {
         let (now, runs) = (self.now(), self.local.running);
         match result {
@@ -78,6 +83,8 @@ impl AgentMachine {
         }
     }
 
+    /// Records the server's answer to a status query. `foreign` lists the replication streams that
+    /// use an instance's name or slot without belonging to that instance.
     pub(super) fn record_server_status(
         &mut self,
         queried_at: ClockReading,
@@ -96,14 +103,17 @@ impl AgentMachine {
                 false => AgentNotice::NamesChanged(self.local.observed_sync_names().to_owned()),
             });
         }
-        // The primary may be gone, so the leader needs this agent's view of it at once.
+        // Streaming has just stopped, so the primary may be down. Probe the other instances and
+        // report to the Raft leader immediately.
         if streamed && !self.local.is_streaming() {
             self.emit(AgentEffect::ProbePeers);
             self.outbox.report_now();
         }
     }
 
-    /// D18.
+    /// Terminates replication streams that use an instance's name or slot without belonging to that
+    /// instance, under the replication stream identity rule (D18). Otherwise a backup tool with a
+    /// standby's name could acknowledge commits that no standby has.
     fn terminate_foreign_streams(&mut self, foreign: &[(ReplicationConnection, InstanceName)]) {
         let foreign = if self.local.run_state() == ServerRunState::Primary { foreign } else { &[] };
         let (now, is_quorum) =
@@ -127,7 +137,8 @@ impl AgentMachine {
         has_returned: bool,
     ) {
         self.local.record_test_commit(has_returned, self.facts.now);
-        // K1: a commit under other names than those of the committed set is no certificate.
+        // A test commit is a quorum confirmation (K1) only if `synchronous_standby_names` matches
+        // the set of synchronous standbys in the Raft log.
         if let Some(set) = set.filter(|_| has_returned && self.local.has_expected_sync_names()) {
             let is_latched = self.agent_state.latched && !leaves_out(Mutant::CertificatesLatched);
             self.lease.write_permission.record_quorum_confirmation(sent, set, is_latched);
@@ -141,13 +152,15 @@ impl AgentMachine {
         }
     }
 
+    /// Raises or clears health conditions according to one probe finding.
     fn update_conditions_from_finding(&mut self, finding: HealthProbeResult) {
         if !self.local.running
             && !matches!(finding, HealthProbeResult::Writes(_) | HealthProbeResult::Written(_))
         {
             return;
         }
-        // The condition `rpo_blocks` has the cause of this wait.
+        // The agent itself blocks commits to enforce the hard RPO. The `rpo_blocks` condition
+        // already explains this wait, so do not report it again.
         let is_blocked = self.local.are_commits_blocked
             && matches!(finding, HealthProbeResult::Waits(_, CommitWaitCause::Standbys));
         let finding = if is_blocked { HealthProbeResult::Idle } else { finding };
@@ -165,7 +178,7 @@ impl AgentMachine {
     }
 
     pub(super) fn handle_server_exit(&mut self, end: ServerEnd) {
-        // Late news says nothing about the server that runs.
+        // Ignore a late notification about an earlier server: a new one has been started since.
         if self.facts.fencer.has_started_since(end.sequence) {
             return;
         }
@@ -173,12 +186,13 @@ impl AgentMachine {
         self.local.last_exit_sequence = end.sequence;
         self.drill.server_ended();
         let step = self.running_step().map(|(_, step)| step);
-        // That was a standby, and the step reports its end.
+        // The server that exited was a standby whose read-only sessions are being ended. That step
+        // reports the exit itself.
         if step == Some(&AgentStep::ShutReaders) && self.local.engine == EngineKind::Postgres {
             return;
         }
         let is_ordered = step.is_some_and(AgentStep::stops_server);
-        // These steps report the end themselves.
+        // The kill and shutdown steps report the exit themselves.
         if !matches!(step, Some(AgentStep::Kill | AgentStep::ShutDown)) {
             if !end.is_clean_exit && !end.is_killed_at_deadline {
                 self.handle_unexpected_exit();
@@ -186,7 +200,8 @@ impl AgentMachine {
             self.local.record_server_ended(end.is_proven, end.is_clean_exit);
             self.work.has_died = !end.is_clean_exit;
             self.outbox.report_now();
-            // D17: only the disk knows how far a promotion has come.
+            // Interrupted promotion rule (D17): only the data directory shows how far the promotion
+            // got, so inspect it.
             if std::mem::take(&mut self.work.may_be_promoted) {
                 self.inspect_data_dir();
             }

@@ -1,12 +1,23 @@
-//! The promises that rest on standbys: a hold in lease mode (protocol.md K7), and a hard RPO (H7).
+//! Makes and keeps the two promises of a primary that depend on *witnesses*, which are standbys
+//! that the primary lists in its lease renewals:
+//!
+//! - In lease mode, the primary continues without the coordinators (failsafe mode) only while every
+//!   witness keeps flushing its WAL. See the witness confirmation rule (K7).
+//! - With a hard RPO, the primary acknowledges commits only while every witness is within the RPO.
+//!   See the recovery point deadline rule (H7).
 //!
 //! ```text
-//! the agent keeps a promise ──> renewals name it ──> they name another one ──> none that named the first
-//!                                                                              can be the last in the log
+//! the agent starts to keep a promise ──> renewals report it ──> renewals report another promise
+//!     ──> no renewal with the first promise can be the last in the Raft log ──> the agent drops it
 //! ```
-//! The order is the rule, as for the hold limit: a promise binds from before it is named until it is settled.
 //!
-//! Under a hard RPO the fencer's deadline enforces the bound, and the block only saves the primary from it.
+//! Safety depends on this order, as it does for the failsafe time limit. The coordinators base a
+//! failover on the last committed renewal. If the agent dropped a witness too early, they could
+//! conclude from that witness's detaching that the primary has stopped, while it is still accepting
+//! writes.
+//!
+//! A hard RPO is enforced by the fencer's deadline. The agent blocks commits shortly before that
+//! deadline only to save the primary from being killed.
 
 use std::collections::BTreeSet;
 
@@ -24,37 +35,49 @@ use crate::role::{DesiredRole, FailsafePromise, RpoPromise, SyncSet, WitnessProm
 use crate::spec::ReplicationMode;
 use crate::time::{ClockReading, Micros};
 
-/// The block begins so long before the RPO is used up: a calm turn, the step, and the time to shut clients
-/// out if the step fails.
+/// How long before the hard RPO would be exceeded the agent starts to block commits. This allows
+/// for one idle iteration of the main loop, for the blocking step, and for locking out clients if
+/// that step fails.
 const COMMIT_BLOCK_LEAD: Micros = Micros::from_ms(1_900);
-/// A block ends only with this much more room, so that it does not come and go with each look.
+/// Extra margin below the hard RPO that is required before commits are unblocked, so that blocking
+/// does not flap from one poll to the next.
 const UNBLOCK_MARGIN: Micros = Micros::from_ms(500);
-/// A standby that is further behind is no witness: its lag would end the hold, or block commits.
+/// Maximum replication lag of a standby that is chosen as a witness. A slower witness would end
+/// failsafe mode or cause commits to be blocked.
 const MAX_WITNESS_LAG: Micros = Micros::from_ms(1_000);
-/// Between two certificates of a primary without witnesses. Each one is a call to the fencer.
+/// Minimum interval at which a primary in failsafe mode without witnesses extends its own
+/// permission to accept writes. Each extension costs a call to the fencer.
 const SELF_CONFIRM_INTERVAL: Micros = Micros::from_ms(200);
 
+/// The primary's promises about failsafe mode and the hard RPO, and the standbys' flush progress
+/// that is needed to keep them.
 #[derive(Debug, Default)]
 pub(super) struct PromiseTracker {
-    /// What the next renewal says.
+    /// The promises that the next lease renewal will report.
     pub reported: WitnessPromises,
-    /// What any renewal says that can be the last one in the log.
+    /// The promises that the agent must keep: those of every renewal that could be the last one in
+    /// the Raft log.
     pub binding: WitnessPromises,
-    /// The epoch of the marks.
+    /// The epoch in which the standbys' flush progress was recorded. That progress is discarded
+    /// when the epoch changes.
     epoch: Epoch,
-    /// Marks of looks: the WAL up to a mark has each commit that was acknowledged until its instant.
+    /// Tracks the end of the WAL at each poll. A standby that has flushed up to such an LSN has
+    /// every commit that was acknowledged before that poll.
     poll_flushes: StandbyFlushTracker,
-    /// Marks of nudges: the WAL up to a mark also has a commit that began at its instant.
+    /// Tracks the end of the WAL after each of the agent's asynchronous test commits. A standby
+    /// that has flushed up to such an LSN was still replicating after that commit began.
     test_commit_flushes: StandbyFlushTracker,
-    /// A nudge that waits for its mark: when it began, and when it had returned.
+    /// The start and end time of an asynchronous test commit whose LSN the next poll has yet to
+    /// determine.
     pending_test_commit: Option<(ClockReading, ClockReading)>,
-    /// No commit of a client has returned since.
+    /// The latest time at which a client's commit may have been acknowledged.
     last_possible_commit_at: ClockReading,
-    /// How long a lease lasts. A certificate lasts as long.
+    /// How long a lease is valid for the primary. A confirmation by the witnesses is valid equally
+    /// long.
     lease_duration: Micros,
-    /// The shell makes nudges.
+    /// True while the I/O layer has been told to make asynchronous test commits.
     is_making_test_commits: bool,
-    /// The log has a line about the witnesses that lag now.
+    /// True if a warning about the currently lagging witnesses has already been logged.
     has_warned: bool,
 }
 
@@ -63,35 +86,43 @@ impl PromiseTracker {
         Self { last_possible_commit_at: now, ..Self::default() }
     }
 
-    /// An earlier start of the agent was bound by these promises, under a lease that lasted so long (K10).
+    /// Restores the promises that bound the previous agent process, and the duration of its lease.
+    /// See the failsafe state persistence rule (K10).
     pub fn restore(&mut self, promises: WitnessPromises, lasts: Micros) {
         (self.reported, self.binding, self.lease_duration) = (promises.clone(), promises, lasts);
     }
 }
 
 impl AgentMachine {
-    /// Whether this instance is the primary of the epoch that its directive names.
+    /// Returns true if the server is running as the primary of the epoch in its current desired
+    /// role.
     fn is_primary(&self) -> bool {
         self.is_assigned_primary()
             && self.agent_state.directive_number().epoch == self.agent_state.led
             && self.local.run_state() == ServerRunState::Primary
     }
 
-    /// Whether this start has a record of the primary that runs, and no answer from that server yet.
+    /// Returns true if this agent process has a stored record of the running primary, but has not
+    /// yet received an answer from that server.
     fn is_taking_over(&self) -> bool {
         self.is_assigned_primary()
             && self.local.run_state() == ServerRunState::Starting
             && self.hold_record().is_some()
     }
 
+    /// Returns true if the primary may be acknowledging client commits: it has admitted clients
+    /// since it started, and commits are not blocked.
     fn may_acknowledge(&self) -> bool {
         self.is_assigned_primary()
             && self.local.has_accepted_clients
             && !self.local.are_commits_blocked
     }
 
+    /// Records the current time as the latest at which a client's commit may have been
+    /// acknowledged, if that is possible now.
     pub(super) fn track_possible_commits(&mut self) {
-        // A commit that passes the block voids the promise, until a witness has it.
+        // A commit can bypass the block, for example by lowering `synchronous_commit`. The hard RPO
+        // then cannot be promised until a witness has that commit.
         if self.may_acknowledge()
             || self.is_assigned_primary() && self.local.can_commits_skip_standbys()
         {
@@ -122,8 +153,9 @@ impl AgentMachine {
         promised.test_commit_flushes.record_flush_positions(&seen.senders);
     }
 
-    /// Drops the promises that bind no more, and takes the certificates that flushes give. `held` is the
-    /// session, if it holds the lease.
+    /// Drops the promises that are no longer binding. If a lease renewal is late, also derives
+    /// quorum confirmations from the WAL that the standbys have flushed. `held` is the session if
+    /// it holds the lease, and `None` otherwise.
     pub(super) fn keep_promises(&mut self, held: Option<SessionFacts>) {
         let now = self.now();
         if let Some(session) = held {
@@ -136,7 +168,9 @@ impl AgentMachine {
             return;
         }
         let PromiseTracker { binding, test_commit_flushes, lease_duration, .. } = &self.promised;
-        // K1: a flush by the set says as much as the return of a commit.
+        // While commits are blocked for the hard RPO, no synchronous commit can return. A flush of
+        // a test commit by enough synchronous standbys proves the same, so it counts as a quorum
+        // confirmation (K1).
         if let Some(set) = self.sync_set_while_blocked()
             && let Some(sent) =
                 test_commit_flushes.confirmed_by_quorum(&set.members, set.k as usize)
@@ -182,7 +216,8 @@ impl AgentMachine {
         }
     }
 
-    /// Whether the lease may end before the next renewal is acknowledged.
+    /// Returns true if a lease renewal is late, so that the primary may need a quorum confirmation
+    /// to keep accepting writes.
     pub(super) fn needs_quorum_confirmation(&self) -> bool {
         let late = RENEWAL_LATE_AFTER.min(Micros(self.promised.lease_duration.0 / 3));
         let left =
@@ -190,7 +225,8 @@ impl AgentMachine {
         self.is_primary() && left.saturating_add(late) <= self.promised.lease_duration
     }
 
-    /// The sync set of a primary whose commits wait for the other region.
+    /// Returns the primary's set of synchronous standbys while commits are blocked for the hard
+    /// RPO. Returns `None` if commits are not blocked, or if the set requires no standby.
     pub(super) fn sync_set_while_blocked(&self) -> Option<&SyncSet> {
         match self.order() {
             Some(DesiredRole::Lead { set })
@@ -202,6 +238,8 @@ impl AgentMachine {
         }
     }
 
+    /// Starts or stops the asynchronous test commits, which give the standbys new WAL to flush
+    /// while a lease renewal is late.
     pub(super) fn update_async_test_commits(&mut self) {
         let hold = self.promised.binding.hold.as_ref();
         let is_useful = hold.is_some_and(|it| !it.witnesses.is_empty())
@@ -212,7 +250,8 @@ impl AgentMachine {
         }
     }
 
-    /// The promises that the agent can make now.
+    /// Returns the failsafe and hard RPO promises that the agent is able to make in a lease renewal
+    /// now.
     pub(super) fn promises_to_report(&self) -> WitnessPromises {
         WitnessPromises {
             hold: self.failsafe_promise_to_report(),
@@ -220,7 +259,8 @@ impl AgentMachine {
         }
     }
 
-    /// The next renewal makes these promises. They bind from now on.
+    /// Records the promises that the next lease renewal will report. They are binding from now on,
+    /// in addition to the earlier ones.
     pub(super) fn record_reported_promises(&mut self, named: &WitnessPromises) {
         self.promised.binding = self.promised.binding.stricter_with(named);
         self.promised.reported.clone_from(named);
@@ -234,7 +274,8 @@ impl AgentMachine {
         if self.local.crashed || !self.is_primary() && !self.is_taking_over() {
             return None;
         }
-        // Other witnesses would only add to those that bind, as long as no renewal reaches the log.
+        // Keep the same witnesses while renewals are not being committed. The old witnesses would
+        // stay binding, so new ones would only add to the standbys that must keep up.
         let instruction =
             self.instruction().filter(|_| self.is_primary() && !self.needs_quorum_confirmation());
         let Some(instruction) = instruction else { return self.promised.reported.hold.clone() };
@@ -244,7 +285,8 @@ impl AgentMachine {
             .then_some(FailsafePromise { witnesses, run })
     }
 
-    /// The standbys that had the commits of a moment before `at`.
+    /// Returns those of the given standbys whose replication lag at `at` was small enough for them
+    /// to be witnesses.
     fn caught_up_standbys<'n>(
         &self,
         names: impl Iterator<Item = &'n InstanceName>,
@@ -264,7 +306,9 @@ impl AgentMachine {
             && self.promised.epoch == self.agent_state.directive_number().epoch
     }
 
-    /// What the notebook is to say about the host of a hold without witnesses. `None`: it stays as it is.
+    /// Returns the epoch and host ID that the agent state file should record for a primary that
+    /// uses failsafe mode without witnesses. `Some(None)` means that the record should be cleared,
+    /// and `None` that it should stay as it is.
     pub(super) fn failsafe_host_to_record(&self) -> Option<Option<(Epoch, u64)>> {
         let instruction = self.instruction().filter(|_| self.is_primary())?;
         let is_alone = instruction.spec.policy.uses_witness_failsafe()
@@ -289,7 +333,8 @@ impl AgentMachine {
             (&self.promised.poll_flushes, || instruction.spec.remote_successors(self.me()));
         let mut witnesses =
             self.caught_up_standbys(remote(), copies.confirmed_by_quorum(remote(), 1)?);
-        // A kill takes its budget after the deadline. A block is in force at once.
+        // The RPO deadline leaves time for the fencer to kill the server. If commits are already
+        // blocked, no such time is needed, so add it back.
         let budget = if self.may_acknowledge() { Micros(0) } else { self.fence_budget() };
         witnesses.retain(|name| {
             !self.rpo_deadline(copies.confirmed_by(name), ms).plus(budget).is_before(exposed)
@@ -306,7 +351,9 @@ impl AgentMachine {
         self.lease.failsafe.deadline(self.facts.fencer.numbered_deadline())
     }
 
-    /// The latest deadline at which a standby with the commits until `confirmed` lacks at most `ms`.
+    /// Returns the latest fencer deadline at which a standby that has all commits up to the time
+    /// `confirmed` would lose at most `ms` milliseconds of commits. If the standby's progress is
+    /// unknown, the result is a time in the past.
     fn rpo_deadline(&self, confirmed: Option<ClockReading>, ms: u64) -> ClockReading {
         let allowance =
             ClockMargins::PRODUCTION.shortened_ttl(ms).saturating_sub(self.fence_budget());
@@ -315,7 +362,8 @@ impl AgentMachine {
             .map_or(ClockReading::default(), |at| at.plus(allowance))
     }
 
-    /// The cap by the promises that bind.
+    /// Returns the latest fencer deadline allowed by the binding RPO promise, which every witness
+    /// must meet. Returns `None` if no such promise is binding.
     fn promised_rpo_deadline(&self) -> Option<ClockReading> {
         let RpoPromise { ms, witnesses } = self
             .promised
@@ -329,40 +377,49 @@ impl AgentMachine {
         ))
     }
 
-    /// The cap by the policy, which the best standby of another region meets.
+    /// Returns the latest fencer deadline allowed by the policy's hard RPO, which only the most
+    /// advanced standby in another region must meet. Returns `None` if there is no hard RPO.
     fn policy_rpo_deadline(&self) -> Option<ClockReading> {
         let HardRpo { ms, standbys } = self.lease.terms.as_ref()?.hard_rpo.as_ref()?;
         Some(self.rpo_deadline(self.promised.poll_flushes.confirmed_by_quorum(standbys, 1), *ms))
     }
 
-    /// The cap of the fencer's deadline. In a pause the agent only blocks, and kills no server for the RPO.
+    /// Returns the latest deadline that the fencer may be given under the hard RPO, or `None` if
+    /// there is no such limit. During a maintenance pause the policy's RPO only blocks commits and
+    /// does not get the server killed, but an earlier promise still applies.
     fn enforced_rpo_deadline(&self) -> Option<ClockReading> {
         let is_paused = self.lease.terms.as_ref().is_some_and(|terms| terms.is_paused);
         let declared = self.policy_rpo_deadline().filter(|_| !is_paused);
         self.promised_rpo_deadline().into_iter().chain(declared).reduce(ClockReading::earlier)
     }
 
-    /// Whether the fencer must keep a deadline.
+    /// Returns true if the fencer must keep a deadline in order to enforce a hard RPO.
     pub(super) fn is_rpo_enforced(&self) -> bool {
         self.enforced_rpo_deadline().is_some()
     }
 
-    /// H7: while commits return, the deadline rises only to the cap. A later one that the fencer has from
-    /// before the policy stands, and no renewal names the RPO meanwhile.
+    /// Limits `until`, the end of the primary's permission to accept writes, so that the hard RPO
+    /// holds while commits can be acknowledged. See the recovery point deadline rule (H7).
+    ///
+    /// If the fencer already has a later deadline from before the RPO was configured, that deadline
+    /// remains but is not extended. Lease renewals do not promise the RPO in the meantime.
     pub(super) fn limit_to_rpo(&self, until: Option<ClockReading>) -> Option<ClockReading> {
-        // The first commit of an epoch must return before a block can begin.
+        // The limit applies only after the first commit of the epoch, because commits cannot be
+        // blocked before that one has returned.
         let is_exposed = self.may_acknowledge()
             && self.local.written_epoch >= self.agent_state.led
             && !leaves_out(Mutant::DeadlineWithinRpo);
         let Some(cap) = self.enforced_rpo_deadline().filter(|_| is_exposed) else { return until };
         match self.facts.fencer.deadline {
             Some(stands) => Some(until?.earlier(cap.later(stands))),
-            // After a pause. This deadline leaves the time for the block.
+            // The fencer has no deadline, as after a maintenance pause. Leave the first deadline
+            // unlimited, so that there is time to block commits.
             None => until,
         }
     }
 
-    /// Says whether commits may return, and aborts a step that would delay the block.
+    /// Decides whether commits must be blocked to stay within the hard RPO, aborts a step that
+    /// would delay the blocking, and updates the health condition that reports it.
     pub(super) fn update_rpo_lag(&mut self) {
         let (now, caps) = (
             self.now(),
@@ -390,7 +447,8 @@ impl AgentMachine {
             self.interrupt_step();
             self.work.next_step_at = None;
         }
-        // A promise still binds for a moment after the policy has dropped it.
+        // Consider the promised RPO too, because it stays binding for a short time after it has
+        // been removed from the policy.
         let declared_ms = self.lease.terms.as_ref().and_then(|it| Some(it.hard_rpo.as_ref()?.ms));
         let promised_ms = self.promised.binding.rpo.as_ref().map(|it| it.ms);
         let detail = self.local.are_commits_blocked.then(|| {

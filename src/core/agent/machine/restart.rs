@@ -1,5 +1,10 @@
-//! Keeps the [`HoldRecord`] in the notebook up to date, and continues from it after a restart (protocol.md
-//! K10).
+//! Lets failsafe mode or a maintenance pause survive a restart of the agent, under the failsafe
+//! state persistence rule (K10).
+//!
+//! The agent keeps a [`HoldRecord`] of its terms and promises in the agent state file, and the next
+//! agent process continues from that record. A lease renewal may promise only what the record
+//! already covers. Otherwise the coordinators could conclude that the primary has stopped from a
+//! witness standby or a time limit that the restarted agent knows nothing about.
 
 use super::state_writes::StateWriteReason;
 use super::{AgentMachine, AgentNotice};
@@ -10,18 +15,21 @@ use crate::id::Nonce;
 use crate::mutant::{Mutant, leaves_out};
 use crate::time::{ClockReading, Micros};
 
-/// A record that is only stricter than necessary is rewritten at most this often, and so is one after a
-/// failed write. The agent's loop waits for each write, and witnesses come and go just when the disks are
-/// busy.
+/// Minimum interval between rewrites of the failsafe record that are not urgent: when the record is
+/// merely stricter than necessary, or when writes keep failing. The agent's main loop waits for
+/// each write, and witness standbys tend to change just when the disks are busy.
 const MIN_REWRITE_INTERVAL: Micros = Micros::from_ms(10_000);
 
+/// Tracks the timing and failures of writes of the failsafe record to the agent state file.
 #[derive(Debug, Default)]
 pub(super) struct FailsafeRecordWrites {
-    /// The earliest time of a write that can wait.
+    /// The earliest time for the next write that is not urgent.
     rewrite_at: Option<ClockReading>,
-    /// After a failed write the disk has the old record or the new one. Both cover these obligations.
+    /// Set after a failed write, when the disk may contain either the old or the new record. Both
+    /// records cover these obligations, so lease renewals may still promise them.
     covered_after_failure: Option<RenewalObligations>,
-    /// The last write was an attempt to end such a doubt, so the disk has trouble.
+    /// True if the last write was itself an attempt to recover from a failed write, which suggests
+    /// that the disk has a problem.
     has_failed: bool,
 }
 
@@ -35,7 +43,8 @@ impl AgentMachine {
         Some(ServerRun { epoch, fencer: fencer.run, started_at })
     }
 
-    /// The record in the notebook, if it is about the server that runs.
+    /// Returns the failsafe record from the agent state file, provided that it describes the server
+    /// process that is running now.
     pub(super) fn hold_record(&self) -> Option<&HoldRecord> {
         let is_valid = |record: &&HoldRecord| {
             Some(record.server) == self.server_run() || leaves_out(Mutant::RecordOfSameServer)
@@ -43,7 +52,8 @@ impl AgentMachine {
         self.agent_state.hold.as_deref().filter(is_valid)
     }
 
-    /// At the start of the agent: takes the terms and obligations of the previous start.
+    /// Restores the terms and obligations that the previous agent process stored, if the same
+    /// server is still running. Called when the agent starts.
     pub(super) fn continue_from_record(&mut self) {
         let Some(record) = self.hold_record().cloned() else { return };
         let HoldRecord { terms, obligations, lease_ttl_ms, renewed_at, server } = record;
@@ -52,13 +62,15 @@ impl AgentMachine {
         self.lease.failsafe.restore(obligations.limit, renewed_at);
         self.lease.ttl_ms = lease_ttl_ms;
         self.promised.restore(obligations.promises, self.usable_lease_time(lease_ttl_ms));
-        // A record is written only after the log has the promotion.
+        // The record is written only after the promotion is in the Raft log, so its existence
+        // proves that the promotion was recorded.
         self.view.promoted_epoch = server.epoch;
         self.set_lease_terms(terms);
         self.log(AgentNotice::ContinuesFromRecord);
     }
 
-    /// The part of `wanted` that renewals may promise, given the record that may be on disk.
+    /// Returns the part of the desired obligations that lease renewals may promise: those covered
+    /// by whichever failsafe record may be on disk.
     pub(super) fn limit_to_recorded(&self, desired: RenewalObligations) -> RenewalObligations {
         let recorded = self.hold_record().map(|record| &record.obligations);
         match self.failsafe_record_writes.covered_after_failure.as_ref().or(recorded) {
@@ -69,8 +81,12 @@ impl AgentMachine {
         }
     }
 
-    /// The record that the notebook should have. The primary of a site, and one that a restore, an upgrade or
-    /// a drill stops, have none, because their next start must hear from a coordinator first.
+    /// Returns the failsafe record that the agent state file should contain, or `None` if it should
+    /// contain none.
+    ///
+    /// There is no record for a primary in an active-active pair, or for one that is being stopped
+    /// for a restore, an upgrade or a drill. In those cases the next agent process must hear from a
+    /// coordinator first.
     fn desired_record(&self) -> Option<HoldRecord> {
         let terms = self.lease.terms.clone().filter(|_| !self.view.is_site)?;
         let obligations = RenewalObligations {
@@ -90,14 +106,15 @@ impl AgentMachine {
         })
     }
 
-    /// Writes the record if that is due. Returns whether it did.
+    /// Requests a write of the failsafe record if one is due. Returns true if it requested a write.
     pub(super) fn update_record(&mut self) -> bool {
         let has_waited = self.is_time_reached(self.failsafe_record_writes.rewrite_at);
         let may_try = has_waited || !self.failsafe_record_writes.has_failed;
         let desired =
             match (self.hold_record(), self.failsafe_record_writes.covered_after_failure.is_some())
             {
-                // No record is always safe, and its write needs no further room.
+                // After a failed write, remove the record. Having no record is always safe, and the
+                // removal needs no additional disk space.
                 (_, true) if may_try => None,
                 (_, true) => return false,
                 (Some(stored), false) => match self.desired_record() {
@@ -106,7 +123,8 @@ impl AgentMachine {
                     }
                     desired => desired,
                 },
-                // The first write waits until clients and routers have the new primary.
+                // Delay the first write until the new primary accepts clients and its promotion is
+                // recorded, so that the write does not slow down the failover.
                 (None, false)
                     if self.local.is_serving_primary()
                         && self.view.promoted_epoch == self.agent_state.led =>
@@ -138,11 +156,14 @@ impl AgentMachine {
             || stored.renewed_at != desired.renewed_at && may_be_used
     }
 
-    /// The notebook on disk is the one in memory again.
+    /// Clears the uncertainty left by a failed write, because the agent state file now matches the
+    /// state in memory again.
     pub(super) fn mark_record_certain(&mut self) {
         self.failsafe_record_writes.covered_after_failure = None;
     }
 
+    /// Notes that a write of the failsafe record failed, so that the disk may contain either the
+    /// old or the new record.
     pub(super) fn mark_record_uncertain(&mut self) {
         let limit = self.lease.reported_failsafe_limit();
         let named = RenewalObligations { promises: self.promised.reported.clone(), limit };

@@ -1,7 +1,9 @@
-//! Changes of the notebook: the machine asks for a write, and goes on when the disk has answered.
+//! Writes changes to the agent state file. The state machine requests each write, and continues
+//! with the action that depends on it only after the write is confirmed.
 //!
-//! A directive that the notebook cannot take waits, because nothing is promised that is not on disk
-//! (protocol.md B). Only the end of a primary does not wait: an end promises nothing, and needs no disk.
+//! If a new desired role cannot be written, the agent postpones it. Otherwise the agent could make
+//! a promise, restart, and forget that promise (section B of `protocol.md`). The one exception is
+//! killing a primary, which promises nothing and therefore needs no write.
 
 use super::{AgentEffect, AgentMachine, AgentNotice, RETRY_DELAY};
 use crate::agent::agent_state::DirectiveOutcome;
@@ -12,19 +14,25 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::role::DesiredRole;
 use crate::time::ClockReading;
 
+/// The writes of the agent state file that are in progress or still outstanding.
 #[derive(Debug, Default)]
 pub(super) struct StateWrites {
-    /// The notebook that is being written.
+    /// The new contents of the agent state file that are being written, and the reason for the
+    /// write.
     pending: Option<(AgentState, StateWriteReason)>,
-    /// An instruction that the notebook could not take yet.
+    /// An instruction from the coordinators that is postponed because the agent state file could
+    /// not be written.
     postponed_instruction: Option<Box<Instruction>>,
-    /// The latch is set in memory only.
+    /// True if the failsafe latch is set in memory, and its write to disk has not been requested
+    /// yet.
     must_store_latch: bool,
-    /// After a failed write, [`Machine::catch_up`] waits until then.
+    /// After a failed write, the time before which [`AgentMachine::store_outstanding_change`] does
+    /// not retry.
     retry_at: Option<ClockReading>,
 }
 
-/// Why the notebook changes.
+/// The reason for a write of the agent state file. It determines what happens after the write
+/// succeeds or fails.
 #[derive(Debug)]
 pub(super) enum StateWriteReason {
     Start {
@@ -32,13 +40,16 @@ pub(super) enum StateWriteReason {
     },
     Directive(Box<Instruction>, DirectiveOutcome),
     Latch,
-    /// Certificates count again.
+    /// Quorum confirmations may count again, because the failsafe latch is cleared or commits are
+    /// protected by synchronous standbys again.
     Certify,
     Promise(AgentStep),
     Lead,
-    /// The host of a hold without witnesses.
+    /// The write records on which host a primary without witness standbys runs, so that the same
+    /// host can later prove that the primary has stopped.
     Host,
-    /// The record for the next start of the agent (K10).
+    /// The write updates the record from which the next agent process continues. See the failsafe
+    /// state persistence rule (K10).
     HoldRecord,
 }
 
@@ -47,7 +58,9 @@ impl AgentMachine {
         self.state_writes.pending.is_some()
     }
 
-    /// Goes on at once if `book` is the notebook in force.
+    /// Requests a write of `agent_state` to the agent state file. If nothing has changed, the write
+    /// is skipped and the follow-up action runs at once. Writes for the failsafe latch and the
+    /// failsafe record are never skipped, because the file may differ from memory.
     pub(super) fn store_state(&mut self, agent_state: AgentState, purpose: StateWriteReason) {
         if agent_state == self.agent_state
             && !matches!(purpose, StateWriteReason::Latch | StateWriteReason::HoldRecord)
@@ -87,7 +100,8 @@ impl AgentMachine {
                 self.adopt_grant(mark);
             }
             StateWriteReason::Directive(instruction, taken) => {
-                // Tried again later, the instruction that waits would undo this one.
+                // Drop a postponed instruction that is not newer than this one. Retrying it later
+                // would undo this one.
                 self.state_writes
                     .postponed_instruction
                     .take_if(|it| it.directive.number() <= instruction.directive.number());
@@ -164,7 +178,9 @@ impl AgentMachine {
         self.kill_superseded_primary();
     }
 
-    /// K2: no new certificate counts. The next turn stores the latch before it does anything else.
+    /// Sets the failsafe latch (K2), so that no new quorum confirmation lets this primary accept
+    /// writes. The next iteration of the main loop writes the latch to disk before it decides
+    /// anything else.
     pub(super) fn set_failsafe_latch(&mut self, why: &'static str) {
         if !self.agent_state.latched && !leaves_out(Mutant::CertificatesLatched) {
             self.log(AgentNotice::Latched(why));
@@ -173,7 +189,8 @@ impl AgentMachine {
         }
     }
 
-    /// Stores the next change that the notebook lacks. Returns whether there was one.
+    /// Starts the next outstanding write of the agent state file. Returns true if there was a
+    /// change to store.
     pub(super) fn store_outstanding_change(&mut self) -> bool {
         if std::mem::take(&mut self.state_writes.must_store_latch) {
             self.store_state(self.agent_state.clone(), StateWriteReason::Latch);
@@ -203,7 +220,8 @@ impl AgentMachine {
         true
     }
 
-    /// Kills a primary whose successor may be on its way.
+    /// Kills the primary if a postponed instruction requires it to stop. Another instance may be
+    /// about to be promoted, so this cannot wait for the state file to become writable.
     fn kill_superseded_primary(&mut self) {
         let order = self
             .state_writes
@@ -230,7 +248,8 @@ fn requires_killing_primary(order: &DesiredRole) -> bool {
         | DesiredRole::Detach { .. }
         | DesiredRole::Fetch { .. }
         | DesiredRole::Quarantined => true,
-        // A primary that resigns must stop in order. If that takes too long, the leader begins a failover.
+        // A primary that steps down for a switchover must shut down cleanly, so it is not killed
+        // here. If that takes too long, the Raft leader starts a failover.
         DesiredRole::Wait | DesiredRole::Lead { .. } | DesiredRole::Resign { .. } => false,
     }
 }

@@ -1,4 +1,10 @@
-//! The steps of the machine, one at a time: when each begins, and what its end changes.
+//! Runs the steps that bring an instance to its desired role, such as starting, promoting or
+//! cloning it.
+//!
+//! Only one step runs at a time. This module chooses the next step, passes it to the agent's I/O
+//! layer, and applies the result when the step ends. It also delays retries after failures, and
+//! aborts long steps when the desired role changes. A promotion or the start of a primary begins
+//! only with a valid lease, whose end becomes the fencer's deadline.
 
 use super::state_writes::StateWriteReason;
 use super::{
@@ -17,53 +23,68 @@ use crate::role::{DesiredRole, MaintenanceKind};
 use crate::spec::EngineKind;
 use crate::time::{ClockReading, Micros};
 
-/// Steps of one turn: no order has more in a row that are over at once.
+/// Maximum number of steps in one run of the state machine. No desired role needs more consecutive
+/// steps that complete immediately.
 const MAX_STEPS_PER_TICK: usize = 4;
-/// A step that has failed this many times in a row is tried at longer intervals.
+/// Number of consecutive failures beyond which a step is retried at a longer interval.
 const MAX_FAST_RETRIES: u32 = 50;
 const SLOW_RETRY_INTERVAL: Micros = Micros::from_ms(2_000);
-/// Half of the pause after the first clone that failed, which is short: the source of a new service is still
-/// starting. A clone loads its source, so each further failure doubles the pause, up to about a minute.
+/// Base of the exponential backoff for failed clones. The first retry waits twice this long, which
+/// is short because the source of a new service may simply be starting. A clone puts load on its
+/// source, so each further failure doubles the delay, up to about a minute.
 const CLONE_BACKOFF_BASE: Micros = Micros::from_ms(125);
 const MAX_CLONE_BACKOFF_DOUBLINGS: u32 = 9;
-/// An upstream answers if its last answer is younger than this.
+/// The upstream server counts as reachable if it answered a probe less than this many milliseconds
+/// ago.
 const UPSTREAM_REACHABLE_WITHIN_MS: u64 = 1_000;
-/// So many servers in a row that end before they answer are no accident.
+/// Number of consecutive starts in which the server exits before answering a query, after which the
+/// agent treats this as a crash loop.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
-/// A start that fails so often before any server runs, as beside a taken port, does not just come too early.
+/// Number of consecutive failures of a start step (for example, because the port is in use) after
+/// which the agent raises the `are_starts_failing` condition. Fewer failures may only mean that the
+/// start came too early.
 const START_ERROR_THRESHOLD: u32 = 10;
-/// The pause before each further start. A start after a crash syncs the whole data directory.
+/// Delay before each further start in a crash loop. Starts are expensive, because after a crash
+/// PostgreSQL syncs the whole data directory.
 const CRASH_LOOP_RESTART_DELAY: Micros = Micros::from_ms(2_000);
 
+/// The step that the agent is running, and the failure history that delays the next one.
 #[derive(Debug, Default)]
 pub(super) struct StepExecution {
     pub running_step: Option<(StepId, AgentStep)>,
     last_step_id: StepId,
-    /// The shell reads the data directory. No step begins meanwhile.
+    /// True while the agent is inspecting the data directory. No step begins during that time.
     is_inspecting: bool,
-    /// The last step is a promotion that has not succeeded so far.
+    /// True if the last step is a promotion that has not reported success, so the server may or may
+    /// not have been promoted.
     pub may_be_promoted: bool,
     promote_calls: PromoteCalls,
     backoff: FailoverBackoff,
-    /// Failures in a row of the step that is tried.
+    /// Number of consecutive step failures.
     pub failure_count: u32,
-    /// Servers in a row that ended by themselves before they answered.
+    /// Number of consecutive starts in which the server exited by itself before it answered a
+    /// query.
     failed_start_count: u32,
-    /// The condition `starts_fail` names the error of a step, and not that of a server.
+    /// True if the `are_starts_failing` condition was raised because the start step failed, rather
+    /// than because the server kept exiting.
     is_start_step_failing: bool,
-    /// The last server ended by itself.
+    /// True if the last server exited without a clean shutdown.
     pub has_died: bool,
+    /// Earliest time at which the next step may begin. `None` means immediately.
     pub next_step_at: Option<ClockReading>,
-    /// When the last step ended, and when the directive came.
+    /// When the last step ended.
     pub last_step_ended_at: ClockReading,
+    /// When the current desired role arrived from the coordinators.
     pub directive_received_at: ClockReading,
-    /// The work that operators had asked for when the step began.
+    /// The id and kind of the maintenance (restart, reload or reinit) that was requested when the
+    /// step began.
     requested_maintenance: Option<(Revision, MaintenanceKind)>,
-    /// The agent has stopped the server for that work.
+    /// True if the agent has stopped the server in order to restart it.
     has_stopped_for_restart: bool,
-    /// The names that steps use. They follow those of the notebook between two steps.
+    /// The replication stream names that steps use. They are updated from the agent state file only
+    /// between two steps.
     stream_names: StreamNames,
-    /// The switchover for which the shell makes a checkpoint.
+    /// The switchover for which the agent has requested a checkpoint, if any.
     checkpoint_switchover: Option<Revision>,
 }
 
@@ -123,8 +144,12 @@ impl AgentMachine {
         }
     }
 
-    /// A relay keeps its streams alive while the region is cut off, and a standby behind it would pass for
-    /// current. So the primary must answer too.
+    /// Decides whether this standby uses the cascading standby (relay) that the coordinators
+    /// assigned to it.
+    ///
+    /// The relay is used only while the primary also answers probes. A relay keeps its streams
+    /// alive while its region is cut off from the primary, so a standby behind it would otherwise
+    /// appear to be up to date.
     fn update_relay_choice(&mut self) {
         let is_reachable = self.facts.upstream_answered_ms.is_some_and(|ms| ms < STREAM_SILENT_MS);
         let instruction = self
@@ -143,7 +168,9 @@ impl AgentMachine {
         match step {
             AgentStep::Rest => self.local.activity.clear(),
             AgentStep::Stuck(why) => why.clone_into(&mut self.local.activity),
-            // Data can vanish under such a pledge, and a stale one would cost a grant (N3).
+            // A driver-managed server can lose its data after acknowledging a fence, so replace the
+            // stored promise even if its position is lower. With a stale position, the instance
+            // could be granted the primary role and then fail the promotion position check (N3).
             AgentStep::Pledge(ref promise) if self.local.engine == EngineKind::Driver => {
                 let promise = Some(promise.clone());
                 self.view.committed_fence_ack = None;
@@ -160,7 +187,8 @@ impl AgentMachine {
                 self.work.promote_calls = PromoteCalls::for_epoch(epoch);
                 self.change_state(StateWriteReason::Lead, |book| book.led = epoch);
             }
-            // The next step sets the same names again, and returns when they are in force.
+            // Forget that this set of synchronous standbys was configured. The next step then sets
+            // `synchronous_standby_names` again, and returns once the setting is in effect.
             AgentStep::ConfirmSet(set) => {
                 _ = self.local.loaded_sync_set.take_if(|names| *names == set)
             }
@@ -181,7 +209,8 @@ impl AgentMachine {
     fn report_promotion(&mut self, epoch: Epoch) {
         let at = self.local.position().unwrap_or_default();
         let timeline = at.timeline;
-        // A repeated report is of the same promotion, although the WAL has grown.
+        // When the same promotion is reported again, repeat the LSN of the first report, even
+        // though the WAL has grown since.
         let switch = match self.outbox.pending_request(RequestTopic::Promoted) {
             Some(AgentLogRequest::Promoted { epoch: of, timeline: on, switch })
                 if (*of, *on) == (epoch, timeline) =>
@@ -196,6 +225,8 @@ impl AgentMachine {
         );
     }
 
+    /// Passes `step` to the agent's I/O layer. A promotion or the start of a primary is skipped
+    /// unless the lease is valid, and carries the end of the lease as the fencer's deadline.
     pub(super) fn launch_step(&mut self, step: AgentStep) {
         let fencer_deadline = match (&step, self.lease.write_permission.lease) {
             (AgentStep::StartPrimary, None) if leaves_out(Mutant::ProgramConfirmed) => None,
@@ -205,7 +236,8 @@ impl AgentMachine {
             }
             _ => None,
         };
-        // D16 holds for a standby that streams from its upstream, so its next start needs no comparison.
+        // A standby that is streaming from its upstream already satisfies the timeline divergence
+        // rule (D16), so its restart needs no new timeline comparison.
         if matches!(step, AgentStep::Restart(_)) && self.local.streams_from_upstream(&self.view) {
             self.local.diverged = Some(false);
         }
@@ -242,14 +274,17 @@ impl AgentMachine {
         self.emit(AgentEffect::Begin(Box::new(StepJob { id, step, fencer_deadline, input })));
     }
 
-    /// The work for which the server is down. A permit that ends after the stop does not undo the restart.
+    /// Returns the maintenance request for which the agent has stopped the server, while the server
+    /// is down. The restart thus still counts for that request if its disruption permit ends after
+    /// the stop.
     fn stopped_for_maintenance(&self) -> Option<(Revision, MaintenanceKind)> {
         self.work
             .requested_maintenance
             .filter(|_| !self.local.running && self.work.has_stopped_for_restart)
     }
 
-    /// Aborts a step that may take long, because another order is in force.
+    /// Aborts the running step, if it is one of the long steps that a change of the desired role
+    /// should not wait for.
     pub(super) fn interrupt_step(&mut self) {
         let run = self.local.run_state();
         let Some((_, step)) =
@@ -266,7 +301,8 @@ impl AgentMachine {
         self.log(AgentNotice::StepAborted(step));
     }
 
-    /// A step may have left the directory half done, so the agent reads it before the next step.
+    /// Requests an inspection of the data directory before the next step, because an aborted or
+    /// failed step may have left it partly changed.
     pub(super) fn inspect_data_dir(&mut self) {
         self.work.is_inspecting = true;
         self.emit(AgentEffect::Inspect);
@@ -309,7 +345,8 @@ impl AgentMachine {
         }
         self.local.apply_step_result(done);
         if step.rebuilds_data() && self.view.external_source_action != ExternalFollowAction::None {
-            // A takeover needs the copy's identity in the log.
+            // Report the new clone again: a takeover from an external primary needs the identity of
+            // its data in the Raft log.
             self.outbox.has_reported_wal_end = false;
             self.outside.clone_count += 1;
         }
@@ -344,10 +381,12 @@ impl AgentMachine {
         self.log(AgentNotice::StepFailed { step, error, is_repeated });
     }
 
-    /// The server has ended, and no step, deadline or operator has asked for that.
+    /// Handles a server exit that no step, fencer deadline or operator caused. Counts failed
+    /// starts, and delays the restart where needed.
     pub(super) fn handle_unexpected_exit(&mut self) {
-        // An agent that wakes renews at once. Its restart would overtake the leader's call, and clients would
-        // wait for a crash recovery instead of a failover.
+        // Delay the restart by one tick. An agent that leaves idle polling renews its lease
+        // immediately, so it could restart the primary before the Raft leader has checked on the
+        // service. Clients would then wait for crash recovery instead of a failover.
         let may_rest =
             self.instruction().is_some_and(|instruction| instruction.idle_polling_interval_ms > 0);
         if (may_rest || self.local.engine == EngineKind::Exec)
@@ -365,14 +404,18 @@ impl AgentMachine {
         }
     }
 
+    /// Resets the count of failed starts, because the server has answered a query.
     pub(super) fn reset_failed_starts(&mut self) {
         if std::mem::take(&mut self.work.failed_start_count) >= CRASH_LOOP_THRESHOLD {
             self.set_condition(ConditionKind::StartsFail, None);
         }
     }
 
-    /// D18: gives the steps the names of the notebook. A step that runs keeps the names that it began with,
-    /// so the change waits for its end. A step that waits for standbys under their former names is aborted.
+    /// Switches to the replication stream names in the agent state file, under the replication
+    /// stream identity rule (D18).
+    ///
+    /// A running step keeps the names that it began with, so the change waits until that step ends.
+    /// A step that waits for standbys under their former names is aborted.
     pub(super) fn rename_streams(&mut self) {
         let (was, now) = (&self.work.stream_names, &self.agent_state.stream_names);
         if was == now {
@@ -395,14 +438,15 @@ impl AgentMachine {
         }
     }
 
-    /// A primary makes the checkpoint of an announced switchover beside its steps, so that no order waits.
+    /// Starts or cancels the checkpoint that prepares the primary for an announced switchover. The
+    /// checkpoint runs concurrently with steps, so that it never delays a change of role.
     pub(super) fn update_switchover_checkpoint(&mut self) {
         let instruction =
             self.instruction().and_then(|instruction| instruction.switchover_to_prepare);
         if self.local.record_switchover_announcement(instruction, self.facts.now) {
             self.outbox.report_now();
         }
-        // A checkpoint that finds no room ends the server.
+        // Skip the checkpoint on a full disk, where it would crash the server.
         let has_free_space = !self.local.conditions.has(ConditionKind::DiskFull);
         let desired = self
             .local
@@ -414,9 +458,12 @@ impl AgentMachine {
         }
     }
 
-    /// Whether the agent may start again to replace an idle, outdated fencer: only in an operator's restart.
-    /// That start loses the lease (E2), so a primary with standbys keeps its fencer. It would also forget
-    /// that the host shuts down.
+    /// Returns true if the agent may restart itself to replace an idle fencer of an outdated
+    /// version. This is allowed only during a restart that an operator requested.
+    ///
+    /// A new fencer cannot continue the lease, under the agent takeover rule (E2), so a primary
+    /// with standbys keeps its fencer. The agent also does not restart during a host shutdown,
+    /// because it would forget that the host is shutting down.
     pub fn may_replace_fencer(&self) -> bool {
         self.host_shutdown_action().is_none()
             && self.instruction().is_some_and(|instruction| {
@@ -430,7 +477,8 @@ impl AgentMachine {
             })
     }
 
-    /// Reloads the server's configuration if operators asked for that. A start reads the files anyway.
+    /// Reloads the server's configuration if an operator has requested it. If the server is down,
+    /// the request counts as done, because the next start reads the files anyway.
     pub(super) fn reload_if_requested(&mut self) {
         let due =
             self.view.maintenance_task.filter(|(id, _)| *id > self.local.completed_maintenance);

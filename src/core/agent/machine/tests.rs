@@ -1,4 +1,5 @@
-//! The machine on a bench: the test plays nodes, fencer, disk and server.
+//! Tests the agent's state machine in isolation. The tests simulate the coordinators, the fencer,
+//! the disk and the database server.
 #![allow(clippy::unwrap_used)]
 
 mod backoff;

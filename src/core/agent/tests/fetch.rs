@@ -1,4 +1,5 @@
-//! A fetch that is overtaken by a grant, or that cannot begin.
+//! Tests a candidate that fetches missing WAL from another standby, when it is made primary during
+//! the fetch or when the fetch cannot begin.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A standby whose settings are too low for its primary's WAL.
+//! Tests that the agent restarts a standby whose settings are too low to replay its primary's WAL.
 
 use super::*;
 

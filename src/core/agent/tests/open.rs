@@ -1,4 +1,5 @@
-//! Clients that are in while the server refuses sessions of the agent.
+//! Tests client access to a primary, including clients that stay connected while the server refuses
+//! the agent's own sessions.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! When a standby lets clients in, and how far; and when a primary that may not is in their way.
+//! Tests when a standby admits clients and what access they get. Also tests when a primary that
+//! must refuse clients is stopped so that they try another host.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! A standby without a stream is killed only if its upstream could have served it.
+//! Tests that the agent kills a standby without a replication stream only if its upstream could
+//! have served that stream.
 
 use super::*;
 

@@ -1,7 +1,8 @@
-//! The leader opens, updates and resolves alerts (docs/notifications.md).
+//! Opens, updates and resolves alerts on the Raft leader (docs/notifications.md).
 //!
-//! `symptoms` reads the list of problems and the operations, and `wording` writes the messages. This file
-//! only times and groups. A new leader begins its timers again, and finds all else in the log.
+//! `symptoms` derives symptoms from the services' problems and operations, and `wording` writes the
+//! messages. This file handles only timing and grouping. A new leader restarts the timers, and
+//! finds everything else in the replicated state.
 
 mod symptoms;
 mod wording;
@@ -22,53 +23,58 @@ use crate::state::describe::truncate_text;
 use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
 use crate::time::ClockReading;
 
-/// While new symptoms keep coming, the oldest waits for at most this many times its delay.
+/// While new symptoms keep appearing, the oldest waits at most this multiple of its delay to be
+/// grouped with them into one alert.
 const GROUPING_DELAY_FACTOR: u64 = 3;
-/// The least time between a notification and an update of only its text. It doubles with each update, up to
-/// the second time, so that a cause which keeps changing floods no channel.
+/// Initial and maximum interval between a notification and an update that changes only its text.
+/// The interval doubles with each update, so that a cause that keeps changing cannot flood a
+/// channel.
 const UPDATE_BACKOFF_MS: (u64, u64) = (3_000, 1_800_000);
 
-/// What one node says of itself.
+/// The information that one coordinator reports about itself for alerting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoordinatorAlertInfo {
-    /// The receivers in its file.
+    /// Names of the alert receivers in the coordinator's configuration file.
     pub receivers: Vec<String>,
-    /// A sentence for each of its certificates that expires soon.
+    /// One sentence for each of the coordinator's TLS certificates that expires soon.
     pub expiring_certificates: Vec<String>,
 }
 
-/// The members of the cluster. `None`: the member does not answer.
+/// The alerting information of each coordinator, or `None` for one that is unreachable.
 pub type AlertInfoByCoordinator = BTreeMap<NodeId, Option<CoordinatorAlertInfo>>;
 
-/// The leader's memory between looks.
+/// Decides when alerts open, change and resolve. Keeps its timers in the Raft leader's memory.
 #[derive(Clone, Debug)]
 pub struct AlertDecider {
     escalate_after_ms: u64,
     tenure: LeaderTenure,
-    /// Since when each symptom without an alert is present.
+    /// When each symptom that has no alert yet first appeared.
     appeared: BTreeMap<Symptom, ClockReading>,
-    /// Since when each symptom of an alert is known to be absent.
+    /// When each symptom of an open alert was first known to be absent.
     vanished: BTreeMap<Symptom, ClockReading>,
-    /// Since when each alert says something else than the facts do.
+    /// When the text of each open alert stopped matching the current situation.
     outdated: BTreeMap<Revision, ClockReading>,
     /// The coordinators, as the leader sees them.
     pub voters: Vec<Voter>,
 }
 
-/// A symptom must be present this long to open an alert, and absent this long to leave it.
+/// Returns how long a symptom of this kind must be present before it opens an alert.
 const fn open_delay_ms(kind: AlertKind) -> u64 {
     match kind {
         AlertKind::Degraded => 300_000,
-        // A rolling restart of the nodes is shorter, and so is the first backup of a small database.
+        // Longer than a rolling restart of the coordinators, or the first backup of a small
+        // database.
         AlertKind::NoSpareNode | AlertKind::Backup => 60_000,
         AlertKind::WritesUnknown | AlertKind::Archive | AlertKind::Unprotected => 30_000,
         AlertKind::Lag | AlertKind::Certificate | AlertKind::ClientsRefused => 10_000,
-        // An ordinary role change is shorter, and by then the leader knows whether a whole zone is silent.
+        // Longer than an ordinary failover or switchover. By then the leader also knows whether a
+        // whole zone is unreachable.
         _ => 3_000,
     }
 }
 
-/// The loss of a zone makes some services fail over, and leaves others down. That is one alert.
+/// Returns the kind under which symptoms are grouped into one alert. Failovers are grouped with
+/// outages, because losing a zone causes both.
 const fn group_of(kind: AlertKind) -> AlertKind {
     match kind {
         AlertKind::Failover => AlertKind::Outage,
@@ -76,17 +82,18 @@ const fn group_of(kind: AlertKind) -> AlertKind {
     }
 }
 
-/// A problem that had to last for minutes is over after this time all the same.
+/// Returns how long a symptom must be absent before it is cleared: the same as its opening delay,
+/// but at most 30 s.
 fn clear_delay_ms(kind: AlertKind) -> u64 {
     open_delay_ms(kind).min(30_000)
 }
 
-/// The words of a message, without the figures that change at each look and their units.
+/// Returns the words of a message without numbers and their units, which change at every check.
 fn words_without_numbers(message: &AlertMessage) -> impl Iterator<Item = &str> {
     let is_figure =
         |word: &str| word.trim_start_matches('(').starts_with(|c: char| c.is_ascii_digit());
     let texts = [&message.title].into_iter().chain(&message.lines);
-    // The log cuts a long line.
+    // The state machine truncates long lines, so compare only the part that it stores.
     let words = texts.flat_map(|it| truncate_text(it, MAX_LINE_BYTES).split(' '));
     let mut follows_figure = false;
     words.filter(move |word| {
@@ -103,13 +110,14 @@ fn update_timers<'a>(
 }
 
 impl AlertDecider {
-    /// An approval request without an answer escalates after `escalate_after_ms`.
+    /// Creates a decider that escalates an unanswered approval request after `escalate_after_ms`.
     pub fn new(escalate_after_ms: u64) -> Self {
         let (tenure, appeared, vanished, outdated, voters) = Default::default();
         Self { escalate_after_ms, tenure, appeared, vanished, outdated, voters }
     }
 
-    /// What to propose now.
+    /// Returns the commands that open, update, escalate or resolve alerts, and that add or remove
+    /// receivers.
     pub fn decide(
         &mut self,
         view: &LeaderView<'_>,
@@ -191,7 +199,8 @@ impl AlertDecider {
         }
         let present = alert.active.iter().filter(|it| scan.present.contains_key(*it));
         let present: Vec<_> = present.cloned().collect();
-        // A symptom that is about to end, or has no evidence, must not change the text.
+        // A symptom that is about to be cleared, or whose state is unknown, must not change the
+        // alert's text.
         let is_partial = present.len() < alert.active.len();
         if is_partial && (present.is_empty() || alert.last.severity >= scan.severity(&present)) {
             self.outdated.remove(&id);
@@ -229,7 +238,9 @@ impl AlertDecider {
     }
 }
 
-/// Files change one node at a time, so a receiver keeps its backlog while any node may still name it.
+/// Subscribes and unsubscribes alert receivers to match the coordinators' configuration files. The
+/// files change one at a time, so a receiver keeps its queue while any coordinator may still list
+/// it.
 fn sync_receivers(
     view: &LeaderView<'_>,
     members: &AlertInfoByCoordinator,

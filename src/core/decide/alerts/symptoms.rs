@@ -1,5 +1,6 @@
-//! The symptoms of all services and nodes at one look. The list of problems gives them their severities.
-//! Missing evidence never makes a symptom absent.
+//! Collects the current symptoms, from which alerts are made, for all services and coordinators.
+//! Severities come from the problems in the health summaries. A symptom without evidence counts as
+//! unknown rather than absent, so that missing reports do not resolve an alert.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,15 +22,16 @@ use crate::spec::ServiceSpec;
 use crate::state::approvals::ApprovalRequest;
 use crate::state::version::PROBLEMS_LEVEL;
 
-/// How a symptom shows at this look.
+/// The severity and text of a symptom that is currently present.
 pub(super) struct SymptomDetails {
     pub severity: AlertSeverity,
-    /// A sentence that begins with the subject.
+    /// A sentence that describes the symptom, starting with the affected service or coordinator.
     pub description: String,
     /// The operator's next step.
     pub next_step: String,
 }
 
+/// The symptoms that are present or unknown at one moment, across the whole cluster.
 pub(super) struct SymptomScan<'a> {
     pub view: &'a LeaderView<'a>,
     pub summaries: BTreeMap<String, ServiceSummary>,
@@ -65,7 +67,8 @@ fn next_step_for(problem: &HealthProblem, service: &str) -> String {
 }
 
 impl<'a> SymptomScan<'a> {
-    /// Operations that ended before `since` are no news. `active` has the symptoms of open alerts.
+    /// Collects all current symptoms. Operations that ended before revision `since` are not
+    /// announced. `active` contains the symptoms of open alerts.
     pub fn collect(
         view: &'a LeaderView<'a>,
         summaries: &HealthSummarizer,
@@ -80,7 +83,7 @@ impl<'a> SymptomScan<'a> {
         let services = view.state.services();
         for summary in summaries.summarize_all(view, services.values().map(AsRef::as_ref)) {
             let spec = &services[&summary.service].spec;
-            // A service is not down before its first primary.
+            // A service that has never had a primary does not count as down.
             let record = view.state.records().get(&spec.name);
             if record.is_some_and(|it| it.since.is_some())
                 || view.state.operations_of(&spec.name).any(|(_, it)| it.from.is_some())
@@ -116,7 +119,8 @@ impl<'a> SymptomScan<'a> {
         self.present.insert(symptom, SymptomDetails { severity, description, next_step });
     }
 
-    /// Of several problems with one symptom, the most urgent one counts.
+    /// Adds `problem` as the symptom `key`. If several problems map to one symptom, the most urgent
+    /// is kept.
     fn add_problem(&mut self, key: Symptom, service: &str, problem: &HealthProblem) {
         if self.present.get(&key).is_none_or(|it| it.severity < alert_severity(problem)) {
             self.add(
@@ -161,12 +165,13 @@ impl<'a> SymptomScan<'a> {
         }
     }
 
-    /// The problems whose alerts need no more than the list says.
+    /// Adds the symptoms that map directly from a problem in the health summary.
     fn scan_other_problems(&mut self, summary: &ServiceSummary, active: &BTreeSet<&Symptom>) {
         use AlertKind::{Backup, ClientsRefused, Degraded, Unprotected};
         let (name, kinds) =
             (summary.service.as_str(), [Unprotected, ClientsRefused, Backup, Degraded]);
-        // An outage has its own alert, and hides the reports that the others rest on.
+        // An outage has its own alert, and it hides the reports on which these other symptoms
+        // depend.
         if !summary.writes.is_as_declared() {
             let own = active.iter().filter(|it| it.subject == name && kinds.contains(&it.kind));
             return self.unknown.extend(own.map(|it| (*it).clone()));
@@ -188,7 +193,8 @@ impl<'a> SymptomScan<'a> {
         }
     }
 
-    /// A cluster of one or two nodes has no spare by choice.
+    /// Adds a symptom if coordinators are down and one more failure would end the majority. A
+    /// complete cluster of one or two coordinators has no spare by choice, so it raises none.
     pub fn scan_spare_coordinator(&mut self, voters: &[Voter]) {
         let is_short = |it: &ClusterRisk| match it {
             ClusterRisk::NoSpareNode { up_count, voter_count } => up_count < voter_count,
@@ -205,8 +211,8 @@ impl<'a> SymptomScan<'a> {
         }
     }
 
-    /// A failover is a symptom until it is announced, and then until the old primary is back and none of its
-    /// problems is open.
+    /// Adds a symptom for each failover that has not been announced. The symptom then lasts until
+    /// the old primary is back and the failover's problems are closed.
     fn scan_failovers(
         &mut self,
         summary: &ServiceSummary,
@@ -229,7 +235,8 @@ impl<'a> SymptomScan<'a> {
             let is_over = open.is_none() && is_back && summary.writes == WriteAvailability::Ok;
             if is_news || active.contains(&key) && !is_over {
                 let is_drill = state.is_caused_by_drill(name, id, row);
-                // Below that level the log keeps no problem of a failover, so its proofs alone count.
+                // Below this feature level, the replicated state stores no problems for a failover,
+                // so use only the failover's recorded proofs.
                 let is_unproven = match state.feature_level() >= PROBLEMS_LEVEL {
                     true => old.is_some_and(|it| it.is_old_primary),
                     false => row.out == Some(FencingProof::Approved),
@@ -252,7 +259,8 @@ impl<'a> SymptomScan<'a> {
         }
     }
 
-    /// The list says whether a region lags. A lag that is not measured yet resolves no alert.
+    /// Adds a symptom for each region whose replication lag is a problem in the health summary. A
+    /// lag that is not measured yet counts as unknown, so it resolves no alert.
     fn scan_region_lag(&mut self, spec: &ServiceSpec, summary: &ServiceSummary) {
         let name = &summary.service;
         for (region, lag) in summary.regions.iter().filter(|_| spec.policy.placement.rpo_ms > 0) {
@@ -277,7 +285,8 @@ impl<'a> SymptomScan<'a> {
         }
     }
 
-    /// The problems that an outage does not hide.
+    /// Adds the symptoms that stay visible during an outage: WAL archive faults, expiring
+    /// certificates, repeated failures and failed drills.
     fn scan_persistent_problems(&mut self, summary: &ServiceSummary) {
         let name = &summary.service;
         let archive = symptom(AlertKind::Archive, name);

@@ -1,4 +1,5 @@
-//! The messages of alerts. A title stands alone, because a pager may show nothing else.
+//! Writes the titles and bodies of alerts. Each title must make sense alone, because a pager may
+//! show nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use crate::spec::EngineKind;
 use crate::state::alerts::Alert;
 use crate::state::role::row::RoleOperation;
 
-/// Rounds up, because some of these times bound a loss.
+/// Formats a duration, rounding up because some durations are upper bounds on data loss.
 pub(super) fn format_duration(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{ms} ms"),
@@ -56,7 +57,7 @@ pub(super) fn describe_failover(
     format!("{} {outcome}{cause}, and {writes}. {loss}{risk}", summary.service)
 }
 
-/// "3 failovers".
+/// Formats a number of symptoms of one kind, such as "3 failovers".
 fn format_count(kind: AlertKind, count: usize) -> String {
     let (noun, rest) = match kind {
         AlertKind::Outage => ("service", " without writes"),
@@ -88,7 +89,7 @@ fn limited_lines<T>(all: &[T], line: impl Fn(&T) -> String) -> Vec<String> {
 }
 
 impl SymptomScan<'_> {
-    /// The message for symptoms that are present, in their order.
+    /// Returns the alert message for `symptoms`, which are currently present, in the given order.
     pub fn describe(&self, symptoms: &[Symptom]) -> AlertMessage {
         let state = self.view.state;
         let subjects: BTreeSet<_> = symptoms.iter().map(|it| it.subject.as_str()).collect();
@@ -210,7 +211,8 @@ impl SymptomScan<'_> {
         Some(format!("the old primary {old} {state}"))
     }
 
-    /// The largest area in which no agent reports, and each of these services has an instance.
+    /// Returns the largest region, zone or host in which no agent reports, and in which every
+    /// affected service has an instance.
     fn unreachable_area(&self, symptoms: &[Symptom]) -> Option<String> {
         use AlertKind::{Approval, Failover, Lag, Outage};
         symptoms.first().filter(|it| matches!(it.kind, Outage | Failover | Approval | Lag))?;

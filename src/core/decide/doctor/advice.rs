@@ -1,4 +1,5 @@
-//! The sentences of each finding: the fact, and the fix. None is stored, so they may change.
+//! The text of each `regent doctor` finding: what is wrong, and how to fix it. The text is never
+//! stored, so it may change between releases.
 
 use std::fmt::Display;
 
@@ -10,12 +11,12 @@ use crate::agent::clone_space::CloneFit;
 use crate::decide::summary::{Code, HealthProblem};
 use crate::id::{InstanceName, NodeId};
 
-/// A finding in words.
+/// The description of a finding, with its suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
-    /// The fact.
+    /// Describes what is wrong.
     pub description: String,
-    /// What an operator does about it.
+    /// Tells the operator how to fix it.
     pub fix: String,
 }
 
@@ -41,7 +42,8 @@ fn format_duration(ms: u64) -> String {
 }
 
 impl DoctorFinding {
-    /// Its sentences. Commands in them name `service`.
+    /// Returns the description and fix for this finding. Suggested commands use `service` as the
+    /// service name.
     pub fn advice(&self, service: &str) -> Advice {
         match self {
             Self::Cluster(risk) => cluster_advice(risk),

@@ -1,8 +1,9 @@
-//! The usual commit latency and replay lag of each instance, in the leader's memory.
+//! Learns the usual commit latency and replay lag of each instance, in the Raft leader's memory, so
+//! that `regent doctor` can report unusual values.
 //!
-//! The present value is the median of the last samples, so a spike is no finding. The usual value is a
-//! moving mean of those medians. An anomaly enters it clipped and with little weight: with a plain mean, a
-//! disk that stays slow would look normal within minutes.
+//! The current value is the median of the latest samples, so a single spike is ignored. The usual
+//! value is a moving average of those medians. Anomalies are clipped and given little weight,
+//! because otherwise a disk that stays slow would look normal within minutes.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +15,33 @@ use crate::decide::summary::{InstanceState, ServiceSummary};
 use crate::id::{InstanceName, ServiceName};
 use crate::time::{ClockReading, Micros};
 
-/// A second, less the jitter of the caller's timer.
+/// Minimum time between samples: one second, minus the jitter of the caller's timer.
 const SAMPLE_INTERVAL: Micros = Micros::from_ms(900);
-/// The samples of a median. One test commit of a resting agent is in up to four, which is less than half.
+/// Number of samples in a median. An idle agent's test commit can appear in up to four samples,
+/// which must be less than half.
 const MEDIAN_WINDOW: usize = 11;
-/// The medians before the first verdict.
+/// Number of medians needed before a value can be classified as ordinary or unusual.
 const WARM_UP_MEDIANS: u64 = 10;
-/// The usual value follows ordinary samples within about an hour.
+/// Divisor of the moving average for ordinary samples. The average adapts to them within about an
+/// hour.
 const ORDINARY_WEIGHT: u64 = 3_600;
-/// It follows an anomaly within days.
+/// Divisor of the moving average for anomalies. The average takes days to adapt to them.
 const ANOMALY_WEIGHT: u64 = 4 * 86_400;
-/// Fixed point, so that the small steps of a mean are not rounded away.
+/// Fractional bits of the fixed-point average, so that its small steps are not rounded away.
 const FRACTION_BITS: u32 = 24;
-/// An anomaly is so many times the usual value, and exceeds it by a floor.
+/// A value is an anomaly if it exceeds this multiple of the usual value, and also exceeds the usual
+/// value by the metric's floor.
 const ANOMALY_FACTOR: u64 = 5;
-/// A busy scheduler or a checkpoint adds less to most commits.
+/// Smallest increase in commit latency that counts as an anomaly. A busy CPU or a checkpoint adds
+/// less to most commits.
 const COMMIT_FLOOR_US: u64 = 20_000;
-/// A lag is exact to one renewal and one report.
+/// Smallest increase in replay lag that counts as an anomaly. Lag is only accurate to one lease
+/// renewal plus one report.
 const LAG_FLOOR_MS: u64 = 3_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Baseline<const FLOOR: u64> {
-    /// The newest first; `None`: there was no measurement.
+    /// The latest samples, newest first. `None` marks a missing measurement.
     samples: [Option<u32>; MEDIAN_WINDOW],
     mean: u64,
     median_count: u64,
@@ -63,7 +69,7 @@ impl<const FLOOR: u64> Baseline<FLOOR> {
         self.mean = self.mean - self.mean / weight + (value << FRACTION_BITS) / weight;
     }
 
-    /// `None`: most samples are missing.
+    /// Returns the median of the latest samples, or `None` if most of them are missing.
     fn median(&self) -> Option<u64> {
         let mut sorted = self.samples;
         sorted.sort_unstable();
@@ -96,7 +102,8 @@ struct InstanceBaselines {
     lag_ms: Baseline<LAG_FLOOR_MS>,
 }
 
-/// The past of all instances. A new leader begins without it.
+/// The usual commit latency and replay lag of all instances. A new Raft leader has to learn them
+/// again.
 #[derive(Clone, Debug, Default)]
 pub struct Baselines {
     term: Option<u64>,
@@ -107,7 +114,8 @@ pub struct Baselines {
 }
 
 impl Baselines {
-    /// Whether this node has led in `term` for long enough to take silence for a failure.
+    /// True if this coordinator has been the leader in `term` long enough to treat a missing report
+    /// as a failure.
     pub fn has_heard_all(&self, term: u64) -> bool {
         self.term == Some(term) && self.has_heard_all
     }
@@ -132,7 +140,8 @@ impl Baselines {
                     all.push((one.name.clone(), InstanceBaselines::default()));
                 }
             }
-            // Without news of the primary, each standby would seem to be current.
+            // Without recent WAL positions from the primary, every standby would appear to have no
+            // lag.
             let has_marks =
                 health.fresh_report(health.primary).is_some() && !health.watermarks().is_empty();
             for (name, past) in all {

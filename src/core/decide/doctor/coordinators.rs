@@ -1,27 +1,30 @@
-//! Whether the coordinators keep a majority through one more failure, and room on their disks. These
-//! checks need no leader.
+//! Checks that the coordinators would keep their majority after one more failure, and that the
+//! audit log is not filling their disks. These checks work without a Raft leader.
 
 use super::{ClusterRisk, FailureDomain, FindingSeverity};
 use crate::decide::voters::Voter;
 use crate::id::NodeId;
 
-/// A history without a retention is a finding from this size on: a tenth of a small node's disk.
+/// Size from which an audit log without a retention limit is reported. It is a tenth of a small
+/// coordinator's disk.
 const LARGE_AUDIT_LOG_BYTES: u64 = 1 << 30;
-/// A smaller history is not the reason why a disk is short of space.
+/// An audit log below this size is not blamed for a lack of disk space.
 const SMALL_AUDIT_LOG_BYTES: u64 = 64 << 20;
 
-/// A node's store of audit records. It grows on all nodes at once, so their disks fill together.
+/// Disk usage of one coordinator's audit log. The audit log grows on all coordinators at once, so
+/// their disks fill up together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuditLogUsage {
-    /// Its size on disk.
+    /// Size of the audit log on disk.
     pub bytes: u64,
-    /// The free space of that disk, if it is known.
+    /// Free space on the disk that stores the audit log, if known.
     pub free_bytes: Option<u64>,
-    /// The node's retention, if it has one.
+    /// The coordinator's `audit.keep_records` setting, or `None` if retention is unlimited.
     pub keep_records: Option<u64>,
 }
 
-/// The finding about a history that is large and has no limit, or is larger than the free space.
+/// Returns a finding if the audit log is large and has no retention limit, or is larger than the
+/// remaining free space.
 pub fn examine_audit_log(node: NodeId, size: AuditLogUsage) -> Option<ClusterRisk> {
     let is_unbounded = size.keep_records.is_none() && size.bytes >= LARGE_AUDIT_LOG_BYTES;
     let is_tight = size.bytes >= SMALL_AUDIT_LOG_BYTES
@@ -29,7 +32,8 @@ pub fn examine_audit_log(node: NodeId, size: AuditLogUsage) -> Option<ClusterRis
     (is_unbounded || is_tight).then_some(ClusterRisk::HistoryLarge(node, size))
 }
 
-/// The findings about the number and the places of the voters.
+/// Returns the findings about how many voting coordinators are up, and how they are spread over
+/// hosts, zones and regions.
 pub fn examine_voters(voters: &[Voter]) -> Vec<ClusterRisk> {
     let (up, down): (Vec<_>, Vec<_>) = voters.iter().partition(|it| it.is_current);
     let (up_count, voter_count) = (up.len(), voters.len());
@@ -45,7 +49,8 @@ pub fn examine_voters(voters: &[Voter]) -> Vec<ClusterRisk> {
         let left =
             |domain: &FailureDomain| up.iter().filter(|it| !domain.contains(&it.locality)).count();
         if let Some(domain) = domains.into_iter().find(|it| !is_majority(left(it))) {
-            // A cluster in one zone or region is a choice. A service that needs more has its own finding.
+            // A cluster that is entirely in one zone or region is deliberate. A service that needs
+            // more gets its own finding.
             let is_chosen = !matches!(domain, FailureDomain::Host(_))
                 && voters.iter().all(|it| domain.contains(&it.locality));
             let severity = if is_chosen { FindingSeverity::Note } else { FindingSeverity::Warning };

@@ -1,25 +1,23 @@
-//! Failure domains: the machines that one failure takes together.
+//! Failure domains: groups of machines that can fail together.
 
 use std::fmt;
 
 use crate::id::{InstanceName, Locality};
 use crate::state::moves::Area;
 
-/// What fails.
+/// An instance, host, zone or region whose failure `regent doctor` simulates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailureDomain {
     /// One instance with its agent.
     Instance(InstanceName),
-    /// A host.
     Host(Locality),
-    /// A zone.
     Zone(Area),
-    /// A region.
     Region(Area),
 }
 
 impl FailureDomain {
-    /// The shared hosts, then the zones, then the regions that these places name.
+    /// Returns the distinct failure domains of `places`: first the hosts that occur more than once,
+    /// then the zones, then the regions.
     pub(super) fn from_localities(places: &[&Locality]) -> Vec<Self> {
         let area =
             |at: &Locality, zone: &str| Area { region: at.region.clone(), zone: zone.into() };
@@ -39,7 +37,7 @@ impl FailureDomain {
         all
     }
 
-    /// Whether its failure takes everything at this place.
+    /// True if a failure of this domain stops everything at the location `at`.
     pub(super) fn contains(&self, at: &Locality) -> bool {
         match self {
             Self::Instance(_) => false,

@@ -1,4 +1,5 @@
-//! Single points of failure: one forecast for the loss of each instance, shared host, zone and region.
+//! Finds single points of failure, by forecasting the loss of each instance, shared host, zone and
+//! region.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ struct SimulatedFailure<'f> {
     lost_instances: BTreeSet<&'f InstanceName>,
 }
 
-/// One service with its failures, the smallest domain first.
+/// One service and the failures to simulate for it, smallest failure domain first.
 struct FailureScenarios<'t> {
     health: ServiceHealth<'t>,
     failures: Vec<SimulatedFailure<'t>>,
@@ -38,10 +39,12 @@ impl<'d> Doctor<'d> {
                 Err(why) => found.push((&spec.name, DoctorFinding::FailoverUnchecked(why))),
             }
         }
-        // A node that is down is one finding of the cluster, and not one of each service.
+        // Assume that all coordinators are up. One that is down is reported once for the cluster,
+        // not once per service.
         let voters =
             Vec::from_iter(self.voters.iter().map(|it| Voter { is_current: true, ..it.clone() }));
-        // A copy of the state serves one forecast of each service.
+        // One copy of the state can be used for one forecast per service, so simulate the failures
+        // in rounds.
         let mut results = vec![Vec::new(); trials.len()];
         for round in 0..trials.iter().map(|it| it.failures.len()).max().unwrap_or(0) {
             let mut forecaster = Forecaster::new(self.view, &[], &[], self.hook_timeout_ms);
@@ -96,7 +99,8 @@ impl<'t> FailureScenarios<'t> {
         Ok(Self { health, failures: domains.map(failure).collect() })
     }
 
-    /// `results` has the forecast of each failure, and whether the nodes keep their majority in it.
+    /// Turns forecasts into findings. For each failure, `results` has the forecast and whether the
+    /// coordinators keep their majority.
     fn findings(&self, results: &[(Forecast, bool)]) -> Vec<DoctorFinding> {
         let (mut found, mut reported) =
             (Vec::new(), Vec::<(&SimulatedFailure<'_>, FindingSeverity)>::new());
@@ -108,7 +112,8 @@ impl<'t> FailureScenarios<'t> {
             }
             let Some(then) = self.consequence(failure, forecast, *has_majority) else { continue };
             let severity = self.severity(failure, &then);
-            // The zone of an instance that is a single point of failure is one too. That is no news.
+            // If an instance is a single point of failure, so is its zone. Report the larger domain
+            // only if it is more severe.
             if !reported.iter().any(|(it, was)| {
                 *was >= severity && it.lost_instances.is_subset(&failure.lost_instances)
             }) {
@@ -139,7 +144,7 @@ impl<'t> FailureScenarios<'t> {
             }
             _ if !has_majority => FailureConsequence::NoMajority,
             RoleOutcome::Stays | RoleOutcome::Changes => FailureConsequence::CommitsHang,
-            // The freeze is the finding.
+            // The freeze window causes the approval request, and is reported as its own finding.
             RoleOutcome::Asks if self.health.check_not_frozen().is_err() => return None,
             RoleOutcome::Asks
                 if forecast
@@ -172,7 +177,8 @@ impl<'t> FailureScenarios<'t> {
                 FindingSeverity::Warning
             }
             (true, _) => FindingSeverity::Critical,
-            // There are standbys elsewhere, and they would be of no use.
+            // The policy does not promise to survive this failure, but warn because standbys exist
+            // elsewhere and could not take over.
             (false, FailureConsequence::NoMajority | FailureConsequence::NoFailover(_)) => {
                 FindingSeverity::Warning
             }
@@ -180,7 +186,7 @@ impl<'t> FailureScenarios<'t> {
         }
     }
 
-    /// The targets of the tier that an ordinary failover would miss.
+    /// Returns the RTO and RPO targets of the service's tier that the forecast failover would miss.
     fn missed_targets(&self, forecast: &Forecast) -> impl Iterator<Item = PolicyShortfall> {
         let ServiceHealth { view, spec, .. } = self.health;
         let tier = view.state.tiers().get(&spec.policy.placement.tier);

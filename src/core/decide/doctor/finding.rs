@@ -1,4 +1,5 @@
-//! All findings, with their codes and severities. Scripts compare both, so a code never changes.
+//! The findings of `regent doctor`, with their codes and severities. Scripts depend on both, so a
+//! code never changes.
 #![allow(missing_docs, reason = "advice.rs has the sentence of each variant")]
 
 use super::{AuditLogUsage, FailureDomain};
@@ -9,12 +10,12 @@ use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::spec;
 
-/// How urgent a finding is, the least first.
+/// Urgency of a finding, ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FindingSeverity {
     /// A risk that the declaration accepts, or advice.
     Note,
-    /// A check had no evidence.
+    /// The check could not run, because evidence was missing.
     Unchecked,
     /// Recovery would need an operator, or a margin is small.
     Warning,
@@ -31,19 +32,20 @@ worded!(FindingSeverity {
 });
 
 impl FindingSeverity {
-    /// A word of a later release counts as a warning.
+    /// Parses a severity. An unknown string, such as one from a later release, counts as a warning.
     pub fn parse(word: &str) -> Self {
         Self::ALL.into_iter().find(|it| it.as_str() == word).unwrap_or(Self::Warning)
     }
 }
 
-/// One result of an examination.
+/// One issue reported by `regent doctor`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DoctorFinding {
     Cluster(ClusterRisk),
-    /// A problem of the leader's list.
+    /// A problem from the service's health summary.
     Listed(HealthProblem),
-    /// A pause in the log of one node, for a cluster without a leader.
+    /// Automatic failover is paused, according to one coordinator's local state. Used when the
+    /// cluster has no Raft leader.
     Paused {
         by: String,
         why: String,
@@ -66,7 +68,7 @@ pub enum DoctorFinding {
     Recovery(RecoveryFinding),
 }
 
-/// A finding about no single service.
+/// A finding about the coordinators or the cluster as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterRisk {
     NoLeader { up_count: usize, voter_count: usize },
@@ -81,7 +83,7 @@ pub enum ClusterRisk {
     ServicesUnchecked { why: String, is_old_release: bool },
 }
 
-/// Why writes would not go on after a failure.
+/// The reason why writes would stop after a simulated failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailureConsequence {
     NoInstance,
@@ -91,7 +93,7 @@ pub enum FailureConsequence {
     CommitsHang,
 }
 
-/// A promise that the service cannot keep.
+/// A recovery target or policy limit that the service cannot meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PolicyShortfall {
     Rto { wait_ms: u64, target_ms: u64 },
@@ -100,12 +102,12 @@ pub enum PolicyShortfall {
     HoldLimit,
 }
 
-/// A finding about one instance. Texts are the agent's.
+/// A finding about one instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InstanceFinding {
     Silent,
     DiskUnchecked,
-    /// The disk has no room for a clone beside the present data.
+    /// The disk has too little free space for a new clone next to the current data.
     CloneLacksSpace(CloneFit),
     CommitsSlow {
         now_us: u64,
@@ -126,7 +128,8 @@ pub enum RecoveryFinding {
     RestoreUntested { within_ms: u64 },
 }
 
-/// The doctor's code for a problem. Release 0.2.0 had one code for the lesser ones, and scripts compare it.
+/// Returns the finding code for a problem from the health summary. Lesser problems share
+/// `service_degraded`, because release 0.2.0 reported them that way and scripts depend on it.
 const fn finding_code(code: Code) -> &'static str {
     use ConditionKind as Kind;
     match code {
@@ -160,7 +163,6 @@ const fn finding_code(code: Code) -> &'static str {
 }
 
 impl DoctorFinding {
-    /// Its code and its severity.
     pub const fn code_and_severity(&self) -> (&'static str, FindingSeverity) {
         use FindingSeverity::{Critical, Note, Unchecked, Warning};
         match self {

@@ -1,4 +1,5 @@
-//! The hosts about which the list of problems can say nothing, and the room for their next clone.
+//! Reports instances that could not be checked because their agent or disk measurement is missing,
+//! and instances that lack the disk space for a new clone.
 
 use super::DoctorFinding;
 use super::finding::InstanceFinding;
@@ -34,7 +35,8 @@ pub(super) fn examine(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<Do
         .collect()
 }
 
-/// The primary is checked too: it may need a clone after the next failover.
+/// Reports each instance that lacks the disk space for a new clone next to its data. The primary is
+/// included, because it may need a clone after the next failover.
 fn examine_clone_space(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<DoctorFinding> {
     let Ok(health) = ServiceHealth::of(view, &summary.service) else { return Vec::new() };
     let one = |it: &InstanceSummary| {

@@ -1,7 +1,9 @@
-//! What would stop a failover or a restore now: `regent doctor` (docs/doctor.md).
+//! The checks behind `regent doctor`, which finds what would prevent a failover or a restore now
+//! (docs/doctor.md).
 //!
-//! The doctor has no rules of its own for failovers or for health. It asks forecasts and the health summary.
-//! It proposes nothing, and a check without evidence is a finding too.
+//! The checks rely on forecasts and the health summary instead of having their own rules for
+//! failover or health, and they change nothing. A check that lacks evidence is itself reported as a
+//! finding.
 
 mod advice;
 mod baseline;
@@ -27,15 +29,15 @@ use super::voters::Voter;
 use crate::id::ServiceName;
 use crate::spec::EngineKind;
 
-/// The evidence of one examination.
+/// The inputs for one run of `regent doctor`.
 pub struct Doctor<'d> {
-    /// The leader's state and facts.
+    /// The replicated state and the agents' latest reports.
     pub view: &'d LeaderView<'d>,
-    /// The past of each instance.
+    /// The usual commit latency and replay lag of each instance.
     pub baselines: &'d Baselines,
-    /// The coordinators.
+    /// The voting coordinators.
     pub voters: &'d [Voter],
-    /// The timeout of the fence hook, if there is one.
+    /// The timeout of the fence hook, or `None` if no hook is configured.
     pub hook_timeout_ms: Option<u64>,
 }
 
@@ -65,7 +67,8 @@ impl<'d> Doctor<'d> {
     }
 }
 
-/// Regent watches only PostgreSQL's disks and backups, and a program has neither commits nor a lag.
+/// True if `finding` is relevant to `engine`. Regent monitors disks and backups only for
+/// PostgreSQL, and a plain program has neither commits nor replication lag.
 fn applies_to_engine(finding: &DoctorFinding, engine: EngineKind) -> bool {
     match finding {
         DoctorFinding::Recovery(RecoveryFinding::DrillOld { .. }) => true,

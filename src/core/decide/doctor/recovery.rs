@@ -1,4 +1,5 @@
-//! Whether the archive is known and whole, and whether drills have shown that a recovery works.
+//! Checks that a backup repository is reported and its WAL archive has no gaps, and that recent
+//! drills have shown that recovery works.
 
 use super::DoctorFinding;
 use super::finding::RecoveryFinding;
@@ -9,7 +10,8 @@ use crate::spec::ServiceSpec;
 use crate::state::drills::{DrillOutcome, DrillRow};
 use crate::time::WallMs;
 
-/// For a tier without a target, and for restore drills.
+/// Age at which a passed drill is too old. Applies to restore drills, and to failover drills if the
+/// service's tier sets no limit.
 const MAX_DRILL_AGE_MS: u64 = 90 * DAY_MS;
 
 fn age_ms(view: &LeaderView<'_>, at: WallMs) -> u64 {
@@ -32,7 +34,8 @@ pub(super) fn examine_drills(
     let mut found = Vec::new();
     let record =
         view.state.availability_summary(spec, TimeSpan { from: view.wall, until: view.wall });
-    // The list of problems has a tier's target that is missed, and a drill that has failed.
+    // The health summary already reports a failed drill, and a drill that is older than the tier
+    // allows.
     if record.targets.max_drill_age_ms.is_none()
         && record.drill_age_ms.is_none_or(|ms| ms > MAX_DRILL_AGE_MS)
     {

@@ -1,4 +1,5 @@
-//! The findings about a service as a whole: the problems of its health summary, and its policy.
+//! The `regent doctor` checks for a service as a whole: the problems in its health summary, and
+//! risks in its policy.
 
 use super::DoctorFinding;
 use super::finding::PolicyShortfall;
@@ -35,7 +36,7 @@ pub(super) fn examine_policy(view: &LeaderView<'_>, spec: &ServiceSpec) -> Vec<D
     {
         found.push(DoctorFinding::PolicyCannotHold(PolicyShortfall::HoldLimit));
     }
-    // The key cannot be declared below its feature level.
+    // `approvals.explicit_fence_waiver` cannot be declared below this feature level.
     if view.state.feature_level() >= EVIDENCE_LEVEL
         && spec.policy.approvals == ApprovalPolicy::default()
     {

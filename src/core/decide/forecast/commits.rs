@@ -1,15 +1,17 @@
-//! Whether commits return on a given primary after the events of a forecast, and how long they wait first.
+//! Predicts whether commits complete on a given primary after the events of a forecast, and how
+//! long they wait first.
 //!
-//! A commit can wait for two things: the synchronous standbys, and under a hard RPO a standby in another
-//! region. Each standby is ready at some time, at an unknown time, or not at all:
+//! A commit can wait for the synchronous standbys and, under a hard RPO, for a standby in another
+//! region. Each standby becomes ready to acknowledge commits as follows:
 //!
 //! ```text
 //!   streams now, and keeps its upstream      at once
-//!   must connect to another upstream         after it has replayed the WAL that it has (V3)
-//!   lags, or its replay does not advance     unknown
-//!   stopped, or does not stream now          not at all
+//!   must connect to another upstream         after it has replayed the WAL on its disk
+//!   lags, or its replay does not advance     after an unknown time
+//!   stopped, or does not stream now          never
 //! ```
-//! An unknown time never counts as a short one.
+//!
+//! An unknown time is never assumed to be short.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,27 +30,29 @@ use crate::role::observe::ServerRunState;
 use crate::spec::{ReplicationMode, TooFewSync};
 use crate::state::role::grant_checks::FailoverEvidence;
 
-/// The leader removes a lost standby from the sync set after about this time.
+/// Approximate time for the leader to remove a lost standby from the set of synchronous standbys.
 const SYNC_SET_CHANGE_MS: u64 = 2_000;
-/// A server that its agent restarts streams again after about this time.
+/// Approximate time until a server that its agent restarts is streaming again.
 const REJOIN_MS: u64 = 2_000;
 /// Under a hard RPO, the agent blocks commits about this long before the RPO is used up.
 const BLOCK_LEAD_MS: u64 = 2_000;
 
-/// When a standby can confirm commits.
+/// Whether and when a standby can acknowledge commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StandbyReadiness {
-    /// After so many milliseconds, and after a replay that takes `replay_ms` of them.
+    /// The standby is ready after `ms` milliseconds, of which it spends `replay_ms` replaying WAL.
     After { ms: u64, replay_ms: u64 },
-    /// It receives the WAL through a relay, which makes it a copy, but confirms nothing (D20).
+    /// The standby streams from another standby. It counts as a copy of the data, but acknowledges
+    /// no commits, under the cascading replication rule (D20).
     Relayed,
-    /// It streams, and needs an unknown time to receive the WAL that it lacks.
+    /// The standby streams, but needs an unknown time to receive the WAL that it lacks.
     CatchingUp,
-    /// It needs an unknown time for its replay, and cannot connect before.
+    /// The standby needs an unknown time to replay its WAL, and cannot connect before that.
     Stalled,
-    /// It is down, or does not stream. It may come back.
+    /// The standby is down or not streaming, but may come back.
     Absent,
-    /// The events stop it, or it is a delayed standby, which would stream only after its whole delay.
+    /// The events stop the standby, or it is a delayed standby, which would stream only after its
+    /// whole delay.
     Gone,
 }
 
@@ -63,33 +67,35 @@ impl StandbyReadiness {
     }
 }
 
-/// A limited wait of commits.
+/// A wait of known length before commits complete again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CommitWait {
     pub ms: u64,
-    /// The standby whose replay causes it, and the time of that replay.
+    /// The standby whose WAL replay causes the wait, and the replay time in milliseconds.
     pub replay: Option<(InstanceName, u64)>,
-    /// Commits then return without any synchronous standby, because the policy is `degrade`.
+    /// True if commits resume without any synchronous standby, because the policy is `degrade`.
     pub degrades: bool,
 }
 
 impl CommitWait {
-    /// Both waits, which run at the same time.
+    /// Combines two concurrent waits into the longer one, which degrades replication if either
+    /// does.
     pub fn overlap(self, other: Self) -> Self {
         let degrades = self.degrades || other.degrades;
         Self { degrades, ..self.max(other) }
     }
 }
 
-/// Why commits do not return, or may not.
+/// The reason why commits stay blocked, or are blocked for an unknown time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CommitBlocker {
     pub why: Reason,
-    /// The standbys whose recovery would end it.
+    /// The standbys whose recovery would unblock commits.
     pub awaited_standbys: Vec<InstanceName>,
 }
 
-/// One service after the events.
+/// A service's current health together with the hypothetical events, from which the state of each
+/// instance after those events is derived.
 pub(super) struct ServiceAfterEvents<'s> {
     pub health: ServiceHealth<'s>,
     pub events: &'s [ForecastEvent],
@@ -101,12 +107,13 @@ impl ServiceAfterEvents<'_> {
         one.is_some_and(|one| self.events.iter().any(|event| event.stops(one)))
     }
 
-    /// The standbys that stream now, keep up, and have an agent that a failover could use.
+    /// Returns the standbys that are streaming, keep up, and have an agent that a failover could
+    /// use.
     pub fn dependable_standbys(&self) -> BTreeSet<InstanceName> {
         let ServiceHealth { spec, primary, .. } = self.health;
         let loses_primary = self.is_stopped(primary);
         let is_dependable = |name: &&InstanceName| {
-            // An agent without a session cannot promote its standby.
+            // An agent that cannot log in to PostgreSQL cannot promote its standby.
             let has_agent = self.health.fresh_report(name).is_some_and(|seen| {
                 seen.run_state == ServerRunState::Standby
                     && !(loses_primary && is_login_blocked(seen))
@@ -120,7 +127,8 @@ impl ServiceAfterEvents<'_> {
         spec.instances.iter().map(|one| &one.name).filter(is_dependable).cloned().collect()
     }
 
-    /// The state of each standby of `primary`. `reconnects`: the primary is a new one, or has restarted.
+    /// Returns the readiness of each standby of `primary`. Set `reconnects` if the primary is new
+    /// or has restarted, so that all standbys must reconnect.
     pub fn standbys_of<'p>(
         &'p self,
         primary: &'p InstanceName,
@@ -139,7 +147,8 @@ impl ServiceAfterEvents<'_> {
         }
     }
 
-    /// The replay that a standby must finish before its promotion, or before it can prove where its WAL ends.
+    /// Returns the wait for the WAL replay that a standby must finish before it is promoted or
+    /// reports its final LSN. Fails if the replay time is unknown.
     pub fn replay_wait(&self, name: &InstanceName) -> Result<CommitWait, CommitBlocker> {
         match self.readiness_after_replay(name, 0) {
             StandbyReadiness::After { ms, .. } => {
@@ -152,7 +161,8 @@ impl ServiceAfterEvents<'_> {
         }
     }
 
-    /// A standby is promoted only when it has the WAL that it lacks, which it may fetch from another standby.
+    /// Fails if the promotion of standby `name` would wait an unknown time for missing WAL, which
+    /// it may fetch from another standby.
     pub fn catch_up_wait(&self, name: &InstanceName) -> Result<CommitWait, CommitBlocker> {
         let health = &self.health;
         let mut others = health.spec.instances.iter().map(|one| &one.name);
@@ -171,7 +181,7 @@ impl ServiceAfterEvents<'_> {
         }
     }
 
-    /// A standby of a primary that keeps running.
+    /// Returns the readiness of a standby whose primary keeps running.
     fn readiness_with_same_primary(&self, name: &InstanceName) -> StandbyReadiness {
         let health = &self.health;
         if let Some(unfit) =
@@ -181,10 +191,11 @@ impl ServiceAfterEvents<'_> {
         }
         let crashes = self.events.contains(&ForecastEvent::Crash(name.clone()));
         match health.relay_of(name) {
-            // Only its agent restarts a server.
+            // A crashed server stays down if its agent is not running.
             _ if crashes && health.fresh_report(name).is_none() => StandbyReadiness::Absent,
             _ if crashes => self.readiness_after_replay(name, REJOIN_MS),
-            // A standby returns to the primary when its relay has been silent for that long.
+            // A cascading standby reconnects to the primary after its upstream has been silent for
+            // this long.
             Some(relay) if self.is_stopped(relay) => {
                 self.readiness_after_replay(name, STREAM_SILENT_MS)
             }
@@ -193,7 +204,7 @@ impl ServiceAfterEvents<'_> {
         }
     }
 
-    /// An instance that must open a new stream.
+    /// Returns the readiness of an instance that must open a new replication stream to `upstream`.
     fn readiness_after_reconnect(
         &self,
         name: &InstanceName,
@@ -206,7 +217,8 @@ impl ServiceAfterEvents<'_> {
         if name == health.primary {
             let kinds = [ConditionKind::StartsFail, ConditionKind::DiskFull];
             let can_start = kinds.iter().all(|kind| seen.condition(*kind).is_none());
-            // The network between the two may be the reason why one does not stream from the other now.
+            // If the new primary is not streaming from the old primary now, the network between
+            // them may be broken.
             let is_cut_off =
                 seen.run_state == ServerRunState::Primary && !health.is_streaming(upstream);
             return match can_start && !is_cut_off && !self.is_stopped(name) {
@@ -218,7 +230,8 @@ impl ServiceAfterEvents<'_> {
         {
             return self.readiness_when_missing(name);
         }
-        // Without a primary no standby streams, which says nothing against any of them.
+        // While no primary runs, no standby can stream, so a missing stream does not count against
+        // a standby.
         let should_stream = health
             .fresh_report(health.primary)
             .is_some_and(|it| it.run_state == ServerRunState::Primary);
@@ -226,7 +239,8 @@ impl ServiceAfterEvents<'_> {
             .unwrap_or_else(|| self.readiness_after_replay(name, 0))
     }
 
-    /// `None`: nothing speaks against counting on this standby.
+    /// Returns the readiness of a standby that cannot be relied on, or `None` if the standby is
+    /// usable.
     fn readiness_if_unfit(
         &self,
         name: &InstanceName,
@@ -310,7 +324,7 @@ impl PredictedStandbys<'_> {
         })
     }
 
-    /// The wanted standbys that are not ready, and could become so.
+    /// Returns the standbys selected by `is_required` that are not ready, but could become ready.
     pub fn awaited_standbys(
         &self,
         is_required: impl Fn(&InstanceName) -> bool,
@@ -327,7 +341,7 @@ impl PredictedStandbys<'_> {
         self.readiness.iter().filter(is_awaited).map(|(name, _)| (*name).clone()).collect()
     }
 
-    /// How long commits wait for their standbys.
+    /// Returns how long commits wait for their standbys, or why they stay blocked.
     pub fn commit_wait(
         &self,
         coordinators: &CoordinatorForecast,
@@ -371,12 +385,13 @@ impl PredictedStandbys<'_> {
             policy.as_ref().unwrap_or(&spec.policy),
             self.health.sync_candidates(self.primary, |_| true),
         );
-        // The leader keeps each standby that streams in the set, even one that is far behind. Such a standby
-        // raises the number of required confirmations, and prevents that replication degrades.
+        // The leader keeps every streaming standby in the synchronous set, even one that is far
+        // behind. Such a standby raises the number of required acknowledgements, and prevents
+        // degrading to asynchronous replication.
         let mut slow = peers.clone();
         slow.retain(|name| self.readiness.get(name) == Some(&StandbyReadiness::CatchingUp));
-        // A grant leaves out a standby whose agent is just changing its coordinator. The first set of the new
-        // primary may then depend on the slow standby alone.
+        // A promotion leaves out a standby whose agent is just reconnecting to another coordinator.
+        // The new primary's first synchronous set may then depend on the slow standby alone.
         if self.reconnects && !slow.is_empty() && !coordinators.stopped.is_empty() {
             return Err(self.blocker(&slow, reason!(blocked_by_sync_set)));
         }
@@ -388,7 +403,8 @@ impl PredictedStandbys<'_> {
         let degrades =
             has_majority && policy.on_too_few_sync == TooFewSync::Degrade && slow.is_empty();
         let degraded = CommitWait { ms: SYNC_SET_CHANGE_MS, replay: None, degrades };
-        // Only the coordinators can give the primary another sync set.
+        // Only the coordinators can change the primary's set of synchronous standbys, which needs
+        // their majority.
         match enough.filter(|_| has_majority) {
             Some(wait) if degrades && wait.ms > SYNC_SET_CHANGE_MS => Ok(degraded),
             Some(wait) if self.reconnects && self.can_all_connect(&peers) => Ok(wait),
@@ -398,8 +414,8 @@ impl PredictedStandbys<'_> {
         }
     }
 
-    /// Whether no member of the new sync set is expected to fail to connect. A grant leaves out the standbys
-    /// that are gone.
+    /// True if every member of the new set of synchronous standbys is expected to connect. Standbys
+    /// that are `Gone` do not matter, because the promotion leaves them out of the set.
     fn can_all_connect(&self, peers: &BTreeSet<InstanceName>) -> bool {
         let fails = |name| {
             matches!(
@@ -410,7 +426,8 @@ impl PredictedStandbys<'_> {
         !peers.iter().any(fails)
     }
 
-    /// H7: commits return only while a standby of another region has confirmed a recent one.
+    /// Returns the wait imposed by a hard RPO. Under the recovery point deadline rule (H7), commits
+    /// complete only while a standby in another region has confirmed a recent commit.
     fn wait_for_other_region(
         &self,
         rpo_ms: u64,
@@ -423,7 +440,8 @@ impl PredictedStandbys<'_> {
             let position = self.health.fresh_report(name).and_then(|seen| seen.position);
             position.is_none_or(|at| self.health.behind_ms(at) <= slack_ms)
         };
-        // The primary stays bound to each witness of its last renewal until another renewal commits.
+        // The primary depends on every remote standby (witness) listed in its last lease renewal,
+        // until another renewal commits.
         let case = FailoverEvidence::of(view.state, &spec.name, None);
         let witnesses = case.and_then(|case| case.hard_rpo()).map(|(_, witnesses)| witnesses);
         if !has_majority && !witnesses.is_some_and(|all| self.all_keep_streaming(all.iter())) {
@@ -440,7 +458,8 @@ impl PredictedStandbys<'_> {
         Ok(CommitWait { ms, replay: wait.replay.filter(|_| ms > 0), degrades: false })
     }
 
-    /// The time after which enough of these standbys are ready; `None`: they never are, as far as is known.
+    /// Returns the shortest wait after which enough of the standbys in `names` are ready, or `None`
+    /// if that is not known to happen.
     fn wait_until_enough(
         &self,
         names: &BTreeSet<InstanceName>,
@@ -463,7 +482,8 @@ impl PredictedStandbys<'_> {
         Some(wait)
     }
 
-    /// A standby that runs explains the wait better than `otherwise` does.
+    /// Explains why commits wait for the `needed` standbys. A standby that lags or has stalled is
+    /// given as the reason if there is one, and `otherwise` if not.
     fn blocker(&self, needed: &BTreeSet<InstanceName>, otherwise: Reason) -> CommitBlocker {
         let unknown = needed.iter().find_map(|name| match self.readiness.get(name)? {
             StandbyReadiness::CatchingUp => Some(reason!(blocked_by_lag, instance = name)),

@@ -1,4 +1,5 @@
-//! The hypothetical events of a forecast, and the instances and coordinators that they stop.
+//! Defines the hypothetical events that a forecast can assume, such as a crash or the loss of a
+//! zone, and determines which instances and coordinators each event stops.
 
 use std::fmt;
 
@@ -8,13 +9,13 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::spec::InstanceSpec;
 use crate::state::moves::Area;
 
-/// What a forecast assumes to happen.
+/// A hypothetical event that a forecast assumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ForecastEvent {
     /// This instance stops without warning, together with its agent, and stays down. The rest of its host
     /// keeps running.
     Kill(InstanceName),
-    /// Its postmaster dies, and its agent keeps running.
+    /// This instance's postmaster dies, while its agent keeps running.
     Crash(InstanceName),
     /// The host loses power, with all its instances and coordinators.
     HostDown(HostSelector),
@@ -22,9 +23,9 @@ pub enum ForecastEvent {
     Shutdown(HostSelector),
     /// All hosts of the zone or region lose power, including those of coordinators.
     Down(Area),
-    /// This standby lacks the WAL of so many milliseconds.
+    /// This standby lags behind the primary by the given number of milliseconds.
     Lag(InstanceName, u64),
-    /// Its agent reaches no coordinator for so many milliseconds.
+    /// This instance's agent cannot reach any coordinator for the given number of milliseconds.
     Cut(InstanceName, u64),
     /// A switchover to this standby begins.
     Switchover(InstanceName),
@@ -65,7 +66,8 @@ impl ForecastEvent {
         }
     }
 
-    /// Whether the event may stop a coordinator at this place, which the declarations do not tell.
+    /// True if the event might stop a coordinator at `place`, but a missing host name makes it
+    /// impossible to tell.
     fn may_stop_coordinator(&self, place: &Locality) -> bool {
         matches!(self, Self::HostDown(host) | Self::Shutdown(host) if host.may_be_at(place))
     }
@@ -74,7 +76,7 @@ impl ForecastEvent {
 /// One machine. Regent knows what shares a machine only from the declared `locality.host`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostSelector {
-    /// An empty region or zone matches any.
+    /// The host's declared location. An empty region or zone matches any.
     locality: Locality,
     /// The instance that identifies the machine if `place` has no host name.
     instance: Option<InstanceName>,
@@ -107,7 +109,7 @@ impl HostSelector {
         self.locality.shares(place) == Shared::Host
     }
 
-    /// Whether a place could be this host, although one of the two has no host name.
+    /// True if `place` could be this host, but one of the two has no host name to compare.
     pub fn may_be_at(&self, place: &Locality) -> bool {
         let named = |at: &Locality| Locality { host: "host".to_owned(), ..at.clone() };
         (self.locality.host.is_empty() || place.host.is_empty())
@@ -127,13 +129,14 @@ impl fmt::Display for HostSelector {
 /// The voting coordinators after the events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoordinatorForecast {
-    /// The number of voters; 0: the caller has named none, because its events stop none.
+    /// Number of voters, or 0 if the caller passed none because its events stop no coordinator.
     pub voter_count: usize,
     /// The voters that the events stop.
     pub stopped: Vec<NodeId>,
     /// The other voters that are unreachable or behind already.
     pub absent: Vec<NodeId>,
-    /// A running voter that may share a stopped host, if its loss would end the majority.
+    /// A running voter that might be on a stopped host (a host name is missing), and whose loss
+    /// would end the majority.
     pub possibly_stopped: Option<NodeId>,
     /// The Raft leader is among the stopped voters.
     pub loses_leader: bool,
@@ -153,7 +156,8 @@ impl CoordinatorForecast {
                 this.possibly_stopped = Some(voter.node);
             }
         }
-        // A cluster that never has a spare voter is a finding of `regent doctor`, and no news here.
+        // A cluster that never has a spare voter is reported by `regent doctor`, so it is not
+        // reported again here.
         let lacks_spare = !this.absent.is_empty()
             && this.remaining_count().saturating_sub(1) * 2 <= this.voter_count;
         this.possibly_stopped =
@@ -166,7 +170,8 @@ impl CoordinatorForecast {
         self.voter_count - self.stopped.len() - self.absent.len()
     }
 
-    /// Whether enough voters are left to commit. The present leader proves that for events that stop none.
+    /// True if enough voters remain to commit log entries. If the events stop no voter, the
+    /// existence of the current leader proves that.
     pub fn have_majority(&self) -> bool {
         self.stopped.is_empty() || self.remaining_count() * 2 > self.voter_count
     }

@@ -1,13 +1,15 @@
-//! The one model that answers "what would happen if?". [`Forecaster::of`] takes the present facts and
-//! hypothetical events, and returns whether writes continue, the expected pause, the possible loss and the
-//! reason. `status`, `simulate`, `doctor`, dry runs, drills, evacuations and the stop check all use it.
+//! Predicts what would happen to a service after hypothetical events: whether writes continue, the
+//! expected pause, the possible data loss, and why. `regent status`, `regent simulate`,
+//! `regent doctor`, dry runs, drills, evacuations and the check before stopping an instance all use
+//! this one model.
 //!
-//! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state,
-//! with simulated instances that obey at once, or after their replay (`played`). Then `commits` tells whether
-//! the resulting primary has the standbys that its commits wait for.
+//! The model has no failover rules of its own. It runs the Raft leader's real decision code and the
+//! real state machine on a copy of the state, with simulated instances that obey at once, or after
+//! replaying their WAL. The `commits` module then checks whether the resulting primary has the
+//! standbys that its commits wait for.
 //!
-//! A forecast may be too pessimistic, but never too optimistic. `tests/sim/databases/predictions.rs` checks
-//! that.
+//! A forecast may be too pessimistic, but never too optimistic, which
+//! `tests/sim/databases/predictions.rs` checks.
 
 mod commits;
 mod event;
@@ -40,35 +42,42 @@ use crate::state::ReplicatedState;
 use crate::state::role::row::RoleOperation;
 use crate::time::{Micros, WallMs};
 
-/// Beside leases and holds, the leader waits for nothing longer than this.
+/// Simulated time after which a forecast gives up, in addition to the waits that follow from the
+/// policy. Apart from leases and failsafe mode, the leader waits for nothing longer than this.
 const SIMULATION_TIMEOUT_MS: u64 = 60_000;
-/// The shortest time between two decisions of the simulated leader. It grows with the time that has passed.
+/// Shortest time between two decisions of the simulated leader. While the leader proposes nothing,
+/// the step grows with the elapsed time.
 const TICK_MS: u64 = 100;
-/// The lines of a plan that are kept.
+/// Maximum number of lines in a forecast's plan.
 const MAX_PLAN_LINES: usize = 24;
-/// The usual time from a grant until the first commit. The forecast has no measurement of it.
+/// Assumed time from the log entry that makes an instance the primary until its first commit. It is
+/// a typical value, not a measurement.
 const PROMOTION_MS: u64 = 500;
-/// The usual time in which coordinators on a LAN elect a leader, and that leader hears all agents.
+/// Typical time for coordinators on a LAN to elect a leader, and for that leader to receive reports
+/// from all agents.
 const ELECTION_MS: u64 = 2_000;
-/// A standby without power closes no connection, so the primary notices its loss this much later than that of
-/// a standby that was stopped. It waits for `wal_sender_timeout`.
+/// Extra time that a primary needs to notice a standby that lost power, compared with one that was
+/// stopped. The connection is not closed, so the primary waits for `wal_sender_timeout`.
 const STANDBY_POWER_LOSS_DELAY_MS: u64 = 1_500;
 
-/// Forecasts for the services of one cluster.
+/// Predicts the effect of a set of hypothetical events on each service of a cluster.
 pub struct Forecaster<'f> {
     live_view: &'f LeaderView<'f>,
     events: &'f [ForecastEvent],
     coordinators: CoordinatorForecast,
     hook_timeout_ms: Option<u64>,
-    /// It is copied only when a forecast applies an entry, so a forecast without a role change is cheap.
+    /// The state that the simulation modifies. It is cloned only when a log entry is applied, so a
+    /// forecast in which the primary does not change is cheap.
     simulated_state: Cow<'f, ReplicatedState>,
-    /// A role change that somebody requests at the start.
+    /// A failover or switchover command to apply at the start of the simulation, with its
+    /// requester.
     request: Option<(Principal, StateCommand)>,
 }
 
 impl<'f> Forecaster<'f> {
-    /// `voters` may be empty if the events stop single instances only. `hook_ms`: the coordinators have a
-    /// fence hook with this timeout, and it works.
+    /// Creates a forecaster for `events`. `voters` may be empty if the events stop only single
+    /// instances. If `hook_timeout_ms` is set, the forecast assumes a working fence hook with that
+    /// timeout.
     pub fn new(
         live_view: &'f LeaderView<'f>,
         events: &'f [ForecastEvent],
@@ -80,13 +89,14 @@ impl<'f> Forecaster<'f> {
         Self { live_view, events, coordinators, hook_timeout_ms, simulated_state, request: None }
     }
 
-    /// Replaces the events for the services that have no forecast yet. That saves a copy of the state.
+    /// Replaces the events for the services that have not been forecast yet, which avoids copying
+    /// the state again.
     pub(super) fn set_events(&mut self, events: &'f [ForecastEvent], voters: &[Voter]) {
         (self.events, self.coordinators) =
             (events, CoordinatorForecast::after_events(events, voters));
     }
 
-    /// The forecast for a role change that `by` requests now.
+    /// Predicts the outcome if `by` requested the failover or switchover `command` now.
     pub fn predict_request(
         mut self,
         service: &ServiceName,
@@ -102,7 +112,8 @@ impl<'f> Forecaster<'f> {
         &self.coordinators
     }
 
-    /// The forecast for one service. It changes the copy of the state, so call it once for each service.
+    /// Predicts the outcome for one service. This modifies the simulated state, so call it only
+    /// once per service.
     pub fn predict(&mut self, service: &ServiceName) -> Forecast {
         let health = match ServiceHealth::of(self.live_view, service) {
             Ok(health) => health,
@@ -118,7 +129,7 @@ impl<'f> Forecaster<'f> {
             ForecastEvent::Promoted(name) => Some(name.clone()),
             _ => None,
         });
-        // How long the service has no primary; `None`: the primary keeps running.
+        // Time during which the service has no primary, or `None` if the primary keeps running.
         let vacancy_ms = if promoted.is_some() {
             (forecast.role_outcome, forecast.candidate) = (RoleOutcome::Changes, promoted);
             Some(0)
@@ -136,7 +147,8 @@ impl<'f> Forecaster<'f> {
         forecast
     }
 
-    /// Adds the pause of the writes, or the reason why they do not return.
+    /// Completes `forecast` with the expected pause in writes, or the reason why writes do not
+    /// resume.
     fn finish_forecast(
         &self,
         instances: &SimulatedInstances<'_>,
@@ -189,7 +201,8 @@ impl<'f> Forecaster<'f> {
         }
     }
 
-    /// Without coordinators the role cannot move, and the primary continues only if it can hold.
+    /// Forecasts the case in which the coordinators lose their majority. No failover is possible,
+    /// so writes continue only if the primary can run without renewing its lease.
     fn predict_without_majority(
         &self,
         instances: &SimulatedInstances<'_>,
@@ -212,7 +225,8 @@ impl<'f> Forecaster<'f> {
         }
     }
 
-    /// Adds whether commits return. Among equal candidates, the worst result counts.
+    /// Adds to `forecast` whether and when commits resume. If several candidates are equally
+    /// likely, the worst result is used.
     fn predict_write_pause(
         &self,
         survivors: &ServiceAfterEvents<'_>,
@@ -220,7 +234,8 @@ impl<'f> Forecaster<'f> {
         forecast: &mut Forecast,
     ) {
         let ServiceHealth { spec, primary: former, .. } = survivors.health;
-        // H8: a promotion in another region lifts the block if somebody has chosen it.
+        // Under the recovery point bound rule (H8), a promotion in another region that an operator
+        // chose lifts the hard RPO's block on commits.
         let is_rpo_lifted = self
             .simulated_state
             .extras()
@@ -229,13 +244,15 @@ impl<'f> Forecaster<'f> {
             || self.events.iter().any(
                 |it| matches!(it, ForecastEvent::Promoted(to) if !spec.is_same_region(former, to)),
             );
-        // The role change has waited for this replay, whose time may be unknown.
+        // The failover or switchover waited for this standby's WAL replay, whose duration may be
+        // unknown.
         let replayed = forecast.replay.take().map(|(instance, _)| survivors.replay_wait(&instance));
         let mut waits = Vec::from_iter(replayed);
         let mut lacks_copy = None;
         for primary in forecast.possible_primaries() {
             let standbys = survivors.standbys_of(primary, vacancy_ms.is_some());
-            // The simulation has covered the replay of the one candidate of a switchover.
+            // If a switchover has only one candidate, the simulation has already included its
+            // replay time.
             let is_covered = forecast.is_switchover && forecast.tied_candidates.is_empty();
             if forecast.role_outcome == RoleOutcome::Changes && !is_covered {
                 waits.push(survivors.replay_wait(primary));
@@ -255,7 +272,7 @@ impl<'f> Forecaster<'f> {
                 return;
             }
         };
-        // Standbys replay while the role changes, so the two waits overlap.
+        // Standbys replay WAL during the failover or switchover, so the two waits overlap.
         let loses_power = self
             .events
             .iter()
@@ -281,7 +298,9 @@ impl<'f> Forecaster<'f> {
         if self.coordinators.loses_leader { longest_ms.max(ELECTION_MS) } else { 0 }
     }
 
-    /// Runs the leader until the role is settled. Returns how long the service has no primary meanwhile.
+    /// Simulates the Raft leader until it is settled which instance is the primary. Returns how
+    /// long the service has no primary, or `None` if the primary never stops or no instance takes
+    /// over.
     fn simulate_leader(
         &mut self,
         instances: &mut SimulatedInstances<'_>,
@@ -300,7 +319,8 @@ impl<'f> Forecaster<'f> {
         // The plan counts from the moment in which the leader notices the failure.
         let unnoticed_ms =
             if instances.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() } + self.election_ms();
-        // A policy can give a silent host longer than that. Its lease runs out meanwhile.
+        // The policy can give an unresponsive host more time than the default detection timeout.
+        // The lease keeps running out meanwhile.
         let is_silent = !instances.is_up(primary) && role.fence.is_none() && self.request.is_none();
         let idle_until_ms = match is_silent {
             true => policy.detection.silent_host_ms.saturating_sub(SILENT_AFTER.as_ms()),
@@ -378,7 +398,8 @@ impl<'f> Forecaster<'f> {
     ) {
         let ServiceHealth { spec, primary, .. } = instances.health;
         (forecast.candidate, forecast.missed_goal) = (row.to.clone(), row.missed_goal());
-        // The simulated leader has no report of a dead primary, and the real one has.
+        // Use the real leader's reports, because the simulated leader lacks the dead primary's last
+        // report.
         let named =
             |proof| self.live_view.facts.loss_to_declare(&spec.name, primary, proof, row.loss);
         forecast.loss = row.complete.map_or(row.loss, named);
@@ -401,7 +422,8 @@ impl<'f> Forecaster<'f> {
         }
     }
 
-    /// Applies one decision of the leader, and returns whether it has proposed anything.
+    /// Runs one round of the simulated leader's decisions and applies the commands. Returns true if
+    /// there were any.
     fn step_leader(
         &mut self,
         leader: &mut SimulatedLeader,
@@ -439,7 +461,8 @@ impl<'f> Forecaster<'f> {
     }
 }
 
-/// The leader's last line, without its verdict on the assumed failure.
+/// Returns why no failover happens: the last line of the plan, without the leader's diagnosis of
+/// the assumed failure.
 fn stuck_reason(plan: &[(u64, String)]) -> Reason {
     let line = plan.last().map_or("", |(_, text)| text);
     let is_verdict = |word: &str| word.starts_with(char::is_uppercase) && !word.contains(' ');

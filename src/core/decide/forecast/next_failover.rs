@@ -1,4 +1,4 @@
-//! The next failover in one sentence: what follows if the primary's host dies now.
+//! Summarizes in one sentence what would happen if the primary's host died now.
 
 use super::{Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome};
 use crate::decide::health::ServiceHealth;
@@ -12,17 +12,18 @@ use crate::spec::EngineKind;
 /// The forecast for the loss of the primary's host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextFailover {
-    /// The outcome.
     pub forecast: Forecast,
-    /// The outcome in words.
+    /// The forecast as one sentence for operators.
     pub description: Reason,
-    /// The age of the oldest trial of a standby that reports; `None`: one of them has made none.
-    /// Other engines than PostgreSQL have no trials, so their reports count.
+    /// Age of the oldest failover readiness test among the reporting standbys, or `None` if one of
+    /// them has run no test. Engines other than PostgreSQL have no such tests, so the age of their
+    /// reports is used.
     pub check_age_ms: Option<u64>,
 }
 
 impl NextFailover {
-    /// `None`: no primary runs, or a role change is open.
+    /// Forecasts the loss of the primary's host. Returns `None` if no primary is running, or a
+    /// failover or switchover is in progress.
     pub fn predict(
         view: &LeaderView<'_>,
         service: &ServiceName,

@@ -1,4 +1,4 @@
-//! The result of a forecast for one service, and its sentences.
+//! The result of a forecast for one service, and its description for operators.
 
 use std::fmt;
 
@@ -9,19 +9,20 @@ use crate::reason::Reason;
 use crate::role::DataLoss;
 use crate::state::role::row::Approval;
 
-/// A shorter replay is a part of each ordinary role change.
+/// Shortest WAL replay that a forecast mentions. Shorter replays are part of every failover or
+/// switchover.
 const NOTABLE_REPLAY_MS: u64 = 3_000;
 
-/// What happens to the role of the primary.
+/// What happens to the primary role in a forecast.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoleOutcome {
-    /// The primary keeps it.
+    /// The current primary remains the primary.
     Stays,
-    /// Another instance gets it automatically.
+    /// Another instance becomes the primary automatically.
     Changes,
     /// A failover waits for approval.
     Asks,
-    /// No instance can get it.
+    /// No instance can become the primary.
     #[default]
     Stuck,
 }
@@ -31,36 +32,39 @@ worded!(RoleOutcome { Stays = "stays", Changes = "changes", Asks = "asks", Stuck
 /// What would happen to one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
-    /// What happens to the role.
+    /// Whether the primary stays, is replaced, or cannot be replaced.
     pub role_outcome: RoleOutcome,
-    /// The primary afterwards, or the subject of the approval request.
+    /// The primary after the events, or the candidate that awaits approval.
     pub candidate: Option<InstanceName>,
     /// Standbys that are as current as the candidate. One of them is chosen instead if it has received more
     /// WAL at that moment.
     pub tied_candidates: Vec<InstanceName>,
     /// The role change is a switchover, in which the old primary stops cleanly.
     pub is_switchover: bool,
-    /// The bound of the loss.
+    /// Upper bound on the data that would be lost.
     pub loss: DataLoss,
-    /// The expected pause of writes. `None`: they do not return automatically, or the time is unknown.
+    /// Expected pause in writes, or `None` if writes do not resume automatically or the time is
+    /// unknown.
     pub pause_ms: Option<u64>,
     /// Why `pause_ms` is `None`.
     pub blocker: Option<Reason>,
-    /// The standbys whose recovery would remove the blocker, or would give the primary a copy.
+    /// The standbys whose recovery would unblock writes, or would give the primary an up-to-date
+    /// standby.
     pub awaited_standbys: Vec<InstanceName>,
-    /// A standby receives all WAL of the primary afterwards.
+    /// True if, after the events, a standby receives all of the primary's WAL.
     pub has_copy: bool,
-    /// Commits return only because they stop waiting for a synchronous standby.
+    /// True if commits resume only because they stop waiting for a synchronous standby.
     pub degrades_to_async: bool,
-    /// The approval request.
+    /// The approval request that the failover would wait for.
     pub approval_request: Option<Approval>,
-    /// How a role change would miss its goal.
+    /// Why the failover or switchover would not achieve its goal.
     pub missed_goal: Option<Reason>,
     /// The standby whose replay the writes wait for, and for how many milliseconds.
     pub replay: Option<(InstanceName, u64)>,
-    /// A fault that may spoil this outcome.
+    /// An existing fault that may prevent the predicted outcome.
     pub doubt: Option<Reason>,
-    /// What the leader does and waits for, with the milliseconds since the failure was noticed.
+    /// The leader's predicted actions and waits, each with the milliseconds since the failure was
+    /// noticed.
     pub plan: Vec<(u64, String)>,
 }
 
@@ -70,17 +74,19 @@ impl Forecast {
         self.pause_ms.is_some()
     }
 
-    /// The candidate and its equals.
+    /// Returns the instances that may become the primary: the candidate and the standbys tied with
+    /// it.
     pub fn possible_primaries(&self) -> impl Iterator<Item = &InstanceName> {
         self.candidate.iter().chain(&self.tied_candidates)
     }
 
-    /// The same in words: "pg2 or pg3".
+    /// Returns the possible primaries as text, such as "pg2 or pg3".
     pub(super) fn primaries_text(&self) -> String {
         Vec::from_iter(self.possible_primaries().map(InstanceName::as_str)).join(" or ")
     }
 
-    /// The blocker, or else what an operator must know although writes return.
+    /// Returns why writes are blocked or, if they resume, a warning about a long replay, an
+    /// existing fault or degraded replication.
     pub fn caveat(&self) -> Option<Reason> {
         let replay = self.replay.as_ref().filter(|(_, ms)| *ms >= NOTABLE_REPLAY_MS);
         let replay = replay.map(|(instance, ms)| {

@@ -1,4 +1,5 @@
-//! The instances of a forecast. They begin as their agents last reported, and obey each order at once.
+//! Simulates the instances of a service for a forecast. Each starts from its agent's last report,
+//! and carries out the coordinators' commands immediately.
 
 use std::collections::BTreeMap;
 
@@ -30,12 +31,12 @@ use crate::state::role::row::ServiceRole;
 use crate::time::{ClockReading, Micros};
 use crate::timing::TtlRequest;
 
-/// Reports are taken at different moments. A standby that streams, and lags less than this, is current.
+/// A streaming standby that lags by less than this counts as up to date, because agents report at
+/// different moments.
 const CURRENT_WITHIN_MS: u64 = 1_000;
-/// An agent starts a crashed server again after this long, unless a fence is open by then.
+/// Time after which an agent restarts a crashed primary, unless fencing has started by then.
 const RESTARTS_AFTER_MS: u64 = 1_000;
-/// An estimate of a longer replay says no more than this one. A replay whose time is unknown counts as this
-/// long.
+/// Cap on estimated replay times. It also represents a replay whose duration is unknown.
 pub(super) const LONGEST_REPLAY_MS: u64 = 86_400_000;
 
 /// Conditions in which a primary refuses writes, whatever its standbys do.
@@ -47,15 +48,15 @@ const WRITE_REFUSING_CONDITIONS: [ConditionKind; 5] = [
     ConditionKind::DiskStalled,
 ];
 
-/// One service.
+/// The simulated instances and agents of one service.
 pub(super) struct SimulatedInstances<'p> {
     pub health: ServiceHealth<'p>,
     events: &'p [ForecastEvent],
-    /// What each agent that lives reports.
+    /// The simulated report of each agent that is still running.
     reports: BTreeMap<InstanceName, Observation>,
     /// The time that each standby with a backlog needs for its replay.
     replays_ms: BTreeMap<InstanceName, u64>,
-    /// The primary runs, though its agent is not heard.
+    /// True if the primary is running although its agent is not reporting.
     primary_runs_unreported: bool,
     /// When the fence hook was first seen running.
     hook_began_ms: Option<u64>,
@@ -84,7 +85,8 @@ impl<'p> SimulatedInstances<'p> {
             let is_primary = one.name == *primary;
             let dies = events.iter().filter(|event| event.affects(one)).any(|event| match event {
                 ForecastEvent::Cut(_, ms) => is_primary && !simulated.survives_without_renewal(*ms),
-                // A primary that reports tries to switch over first.
+                // On a host shutdown, a primary whose agent is reporting first tries to switch
+                // over.
                 ForecastEvent::Shutdown(_) if is_primary => health.fresh_report(primary).is_none(),
                 event => event.stops(one),
             });
@@ -113,7 +115,8 @@ impl<'p> SimulatedInstances<'p> {
             .last()
             .map(|mark| mark.at)
             .or_else(|| self.health.fresh_report(self.health.primary)?.position);
-        // A primary whose first commit still waits does not see its own epoch, but resigns with it.
+        // A primary whose first commit is still waiting does not report its new epoch yet, but its
+        // final position will include that epoch.
         let ServiceHealth { spec, role, .. } = self.health;
         let mut positions =
             spec.instances.iter().filter_map(|it| self.health.fresh_report(&it.name)?.position);
@@ -140,7 +143,8 @@ impl<'p> SimulatedInstances<'p> {
                     let held = marks.iter().rev().find(|mark| {
                         newest.is_some_and(|it| it.since(mark.sampled).as_ms() >= *ms)
                     });
-                    // Older than all watermarks: the loss is not known then.
+                    // If the lag reaches back before all recorded positions of the primary, use an
+                    // earlier position, so that the loss counts as unknown.
                     let before = marks
                         .first()
                         .map(|mark| mark.at)
@@ -154,8 +158,8 @@ impl<'p> SimulatedInstances<'p> {
         seen
     }
 
-    /// Whether the primary keeps running for this time without a renewal: by its lease, by a hold, or because
-    /// a pause has disarmed its fencer (E5).
+    /// True if the primary keeps running for `ms` without a lease renewal: within its lease, in
+    /// failsafe mode, or because a maintenance pause (E5) has removed its fencer's deadline.
     pub fn survives_without_renewal(&self, ms: u64) -> bool {
         let ServiceHealth { view, spec, role, .. } = self.health;
         let (policy, case) = (&spec.policy, FailoverEvidence::of(view.state, &spec.name, None));
@@ -184,27 +188,28 @@ impl<'p> SimulatedInstances<'p> {
         seen.is_some_and(|seen| seen.condition(ConditionKind::HostStops).is_some())
     }
 
-    /// Whether an instance is there in the end, with its data.
+    /// True if the instance survives the events with its data.
     pub fn is_up(&self, name: &InstanceName) -> bool {
         self.reports.get(name).is_some_and(|seen| seen.position.is_some())
             || self.primary_runs_unreported && name == self.health.primary
     }
 
-    /// A running standby whose replay may never end.
+    /// Returns the running standbys whose WAL replay may never finish.
     pub fn stalled_standbys(&self) -> impl Iterator<Item = &InstanceName> {
         let stalled = self.replays_ms.iter().filter(|(_, ms)| **ms == LONGEST_REPLAY_MS);
         stalled.map(|(name, _)| name).filter(|name| self.is_up(name))
     }
 
-    /// The longest replay that ends within this time.
+    /// Returns the running standby with the longest replay that finishes within `within_ms`, and
+    /// the replay time.
     pub fn slowest_replay(&self, within_ms: u64) -> Option<(InstanceName, u64)> {
         let ended =
             self.replays_ms.iter().filter(|(name, ms)| self.is_up(name) && **ms <= within_ms);
         ended.max_by_key(|(_, ms)| **ms).map(|(name, ms)| (name.clone(), *ms))
     }
 
-    /// The end of the next replay, if an open fence lacks the proofs of a quorum without it. The leader asks
-    /// for no approval meanwhile.
+    /// Returns when the next standby finishes its WAL replay, if a failover still needs that
+    /// standby's final LSN for a quorum. The leader requests no approval during this wait.
     pub fn awaited_replay_end_ms(&self, state: &ReplicatedState, ms: u64) -> Option<u64> {
         let role = state.roles().get(&self.health.spec.name)?;
         let (fence, set) =
@@ -220,7 +225,7 @@ impl<'p> SimulatedInstances<'p> {
         open.map(|(_, until)| *until).min()
     }
 
-    /// Whether the old primary runs.
+    /// True if the original primary is still running.
     pub fn is_primary_running(&self) -> bool {
         self.primary_runs_unreported
             || self
@@ -229,7 +234,8 @@ impl<'p> SimulatedInstances<'p> {
                 .is_some_and(|seen| seen.run_state == ServerRunState::Primary)
     }
 
-    /// The standbys that could take the place of `chosen` by holding a few bytes more.
+    /// Returns the standbys that would be promoted instead of `chosen` if they had a few more bytes
+    /// of WAL.
     pub fn tied_candidates(&self, chosen: Option<&InstanceName>) -> Vec<InstanceName> {
         let ServiceHealth { view, spec, primary, .. } = self.health;
         let standing = |one: &InstanceSpec| {
@@ -258,8 +264,8 @@ impl<'p> SimulatedInstances<'p> {
         equal.map(|one| one.name.clone()).collect()
     }
 
-    /// Why writes may not return, although the forecast expects them. Simulated instances obey at once, and
-    /// these real ones would not.
+    /// Returns an existing fault that may keep writes from resuming as forecast. Simulated
+    /// instances always obey at once, but a real instance with this fault would not.
     pub fn find_doubt(&self, forecast: &Forecast) -> Option<Reason> {
         match forecast.role_outcome {
             RoleOutcome::Changes => {
@@ -294,7 +300,8 @@ impl<'p> SimulatedInstances<'p> {
         })
     }
 
-    /// The candidate of an announced switchover leaves its relay, and streams from the primary.
+    /// Returns the WAL sender that the primary gains when a cascading standby, as the candidate of
+    /// a planned switchover, starts streaming from it directly.
     fn direct_stream(&self, candidate: &InstanceName) -> Option<WalSenderStatus> {
         self.health.relay_of(candidate).filter(|_| self.health.is_streaming(candidate))?;
         let flush_lsn = self.reports.get(candidate)?.position?.end;
@@ -352,7 +359,8 @@ impl<'p> SimulatedInstances<'p> {
         facts
     }
 
-    /// What agents, the lease's clock and the fence hook bring into the log at this time.
+    /// Advances the simulation to `ms`, and returns the commands that agents, lease expiry and the
+    /// fence hook would add to the Raft log at that time.
     pub fn advance(&mut self, state: &ReplicatedState, ms: u64) -> Vec<(Principal, StateCommand)> {
         let (service, primary) = (&self.health.spec.name, self.health.primary);
         let Some(role) = state.roles().get(service) else { return Vec::new() };
@@ -401,7 +409,7 @@ impl<'p> SimulatedInstances<'p> {
             .get(service)
             .and_then(|row| row.call.as_ref())
             .filter(|call| call.end.is_none())
-            // Nothing tells how long the hook takes, so it succeeds at the last moment.
+            // The hook's duration is unknown, so assume that it succeeds just as its timeout ends.
             && ms >= *self.hook_began_ms.get_or_insert(ms) + call.timeout_ms
         {
             own.push(StateCommand::Role(

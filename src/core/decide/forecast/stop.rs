@@ -1,8 +1,10 @@
-//! The stop check: turns a forecast into the answer to "may this instance or host stop now?" (V1).
+//! Uses a forecast to decide whether an instance or host may stop now, under the disruption permit
+//! rule (V1).
 //!
-//! `apply` enforces a deterministic part of V1 from the log alone (`state::permits`). Each answer here is the
-//! stricter one of that check and the forecast. So the leader requests no permit that the forecast refuses,
-//! and no command promises a stop that the log would refuse.
+//! The state machine enforces the deterministic part of that rule from the replicated state alone
+//! (`state::permits`). Each answer here is the stricter of that check and the forecast. So the
+//! leader never requests a permit that the forecast rejects, and no command promises a stop that
+//! the state machine would refuse.
 
 use std::collections::BTreeSet;
 
@@ -24,25 +26,27 @@ use crate::state::role::grant_checks::check_promotable;
 
 /// Applications hardly notice a pause of this length, in which the leader replaces a synchronous standby.
 const BRIEF_PAUSE_MS: u64 = 3_000;
-/// A planned role change waits for a standby whose replay would take longer than this.
+/// A planned change of primary is postponed if a standby's WAL replay would take longer than this.
 const LONG_REPLAY_MS: u64 = 10_000;
 
-/// The stop check for one service on a host, or for the coordinators.
+/// The result of checking whether a host may stop, for one service or for the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StopVerdict {
-    /// `None`: the verdict is about the coordinators.
+    /// The service that was checked, or `None` if the verdict is about the coordinators.
     pub service: Option<ServiceName>,
-    /// The instances of the service on that host.
+    /// The service's instances on the host that would stop.
     pub instances: Vec<InstanceName>,
-    /// The answer.
+    /// Whether the stop is safe, must wait, or has a cost.
     pub answer: StopCheckResult,
-    /// One of the instances is the primary. The answer is safe if it would switch over without harm.
+    /// True if the primary is on the host. The stop is then safe if the primary would switch over
+    /// without harm.
     pub has_primary: bool,
     /// What would happen, or what the stop waits for.
     pub why: Reason,
 }
 
-/// Whether a host may shut down now, for the coordinators and for each of these services that it affects.
+/// Checks whether `host` may shut down now. Returns a verdict for the coordinators, if they are
+/// affected, and one for each affected service.
 pub fn may_shut_down<'s>(
     view: &LeaderView<'_>,
     host: &HostSelector,
@@ -50,7 +54,7 @@ pub fn may_shut_down<'s>(
     services: impl Iterator<Item = &'s ServiceSpec>,
 ) -> Vec<StopVerdict> {
     let events = [ForecastEvent::Shutdown(host.clone())];
-    // No fence hook is counted on, because a planned stop must not need one.
+    // Assume no fence hook, because a planned stop must not depend on one.
     let mut forecaster = Forecaster::new(view, &events, voters, None);
     let has_majority = forecaster.coordinators().have_majority();
     let mut verdicts = Vec::from_iter(coordinators_verdict(forecaster.coordinators()));
@@ -80,7 +84,7 @@ pub fn may_shut_down<'s>(
     verdicts
 }
 
-/// `None`: the host runs no voter.
+/// Returns the verdict for the coordinators, or `None` if the stop affects no voter.
 fn coordinators_verdict(after: &CoordinatorForecast) -> Option<StopVerdict> {
     let absent = Vec::from_iter(after.absent.iter().map(|node| node.0));
     let (left, count) = (after.remaining_count(), after.voter_count);
@@ -103,8 +107,8 @@ fn coordinators_verdict(after: &CoordinatorForecast) -> Option<StopVerdict> {
 }
 
 impl ServiceHealth<'_> {
-    /// The input of the log's check for `instance`: the other standbys that the forecast counts on, and
-    /// `instance` itself if commits may depend on it.
+    /// Returns the standbys that the state machine's stop check should treat as streaming: the
+    /// others that the forecast can rely on, and `instance` itself if commits may depend on it.
     pub fn streaming_for_stop_check(&self, instance: &InstanceName) -> BTreeSet<InstanceName> {
         let events = [ForecastEvent::Kill(instance.clone())];
         let mut streaming =
@@ -115,12 +119,12 @@ impl ServiceHealth<'_> {
         streaming
     }
 
-    /// The answer for a stop of one instance whose host keeps running.
+    /// Checks whether `instance` may stop now, while its host keeps running.
     pub fn may_stop_now(&self, instance: &InstanceName) -> StopCheckResult {
         self.may_stop(instance, &self.streaming_for_stop_check(instance))
     }
 
-    /// The same, where the caller knows better whether `instance` streams.
+    /// Checks whether `instance` may stop now, given the caller's own set of `streaming` standbys.
     pub fn may_stop(
         &self,
         instance: &InstanceName,
@@ -130,7 +134,8 @@ impl ServiceHealth<'_> {
         let by_forecast = match by_log {
             StopCheckResult::Waits(_) => return by_log,
             _ if instance == self.primary => self.check_successor(),
-            // The service has nothing of this standby to lose, so its repair waits for no other instance.
+            // The service does not depend on a standby that is not streaming, so stopping it for
+            // repair waits for no other instance.
             _ if !streaming.contains(instance) => StopCheckResult::Safe,
             _ => self.answer_from_forecast(
                 std::slice::from_ref(instance),
@@ -140,7 +145,8 @@ impl ServiceHealth<'_> {
         by_log.or_stricter(by_forecast)
     }
 
-    /// The check that `apply` enforces, after the obstacles that only the leader sees.
+    /// Runs the stop check that the state machine enforces, after first checking for obstacles that
+    /// only the leader can see.
     pub fn may_stop_by_log(
         &self,
         instance: &InstanceName,
@@ -153,8 +159,8 @@ impl ServiceHealth<'_> {
         if state.cutovers().get(name).is_some_and(|row| row.is_open()) {
             return StopCheckResult::Waits(reason!(cutover_in_progress));
         }
-        // A primary starts closed, and only a session of its agent opens it. Where there are standbys, the
-        // check demands one whose agent can log in.
+        // A restarted primary rejects clients until its agent logs in and admits them. If there are
+        // standbys, the check instead requires one whose agent can log in.
         let refusal =
             self.fresh_report(instance).and_then(|it| it.condition(ConditionKind::LoginRefused));
         if refusal.is_some() && self.spec.instances.len() == 1 {
@@ -171,7 +177,8 @@ impl ServiceHealth<'_> {
         Forecaster::new(self.view, events, &[], None).predict(&self.spec.name)
     }
 
-    /// A primary that is stopped may not start again, so its stop waits until some standby could replace it.
+    /// Checks that a standby could replace the primary. A stopped primary might not start again, so
+    /// its stop waits until one could.
     fn check_successor(&self) -> StopCheckResult {
         let (spec, stopped) = (self.spec, std::slice::from_ref(self.primary));
         let mut successors = self.streaming_for_stop_check(self.primary);
@@ -185,12 +192,14 @@ impl ServiceHealth<'_> {
             let events = [ForecastEvent::Kill(self.primary.clone()), ForecastEvent::Promoted(name)];
             self.answer_from_forecast(stopped, &self.forecast(&events))
         });
-        // The log announces the cost of a primary's stop, so only a reason to wait matters here.
+        // The state machine's check already reports the cost of stopping a primary, so only a
+        // reason to wait matters here.
         let best = answers.min_by_key(StopCheckResult::strictness);
         best.filter(|it| matches!(it, StopCheckResult::Waits(_))).unwrap_or(StopCheckResult::Safe)
     }
 
-    /// The answer for the shutdown of a host with these instances, and what happens if it is safe.
+    /// Checks the shutdown of a host that runs the `stopped` instances. Also returns a remark to
+    /// show if the shutdown is safe.
     fn may_shut_down(
         &self,
         stopped: &[InstanceName],
@@ -199,7 +208,8 @@ impl ServiceHealth<'_> {
         let (primary, has_majority) = (self.primary, forecaster.coordinators().have_majority());
         let by_log = stopped.iter().map(|instance| {
             match self.may_stop_by_log(instance, &self.streaming_for_stop_check(instance)) {
-                // The forecast knows whether the primary switches over.
+                // Leave this to the forecast, which predicts whether the primary switches over
+                // first.
                 StopCheckResult::Pauses(_) if instance == primary => StopCheckResult::Safe,
                 answer => answer,
             }
@@ -212,7 +222,7 @@ impl ServiceHealth<'_> {
             return (by_log, Some(reason!(stop_of_idle, instances = stopped)));
         }
         let forecast = forecaster.predict(&self.spec.name);
-        // The log's check does not know that `degrade` ends the pause.
+        // The state machine's check does not account for the `degrade` policy ending the pause.
         let by_log = if forecast.degrades_to_async { StopCheckResult::Safe } else { by_log };
         let answer = by_log.or_stricter(self.answer_from_forecast(stopped, &forecast));
         let Some(pause_ms) = forecast.pause_ms else { return (answer, None) };
@@ -239,7 +249,8 @@ impl ServiceHealth<'_> {
         (answer.or_stricter(cost), Some(reason!(stop_switches_over, primary, to, time)))
     }
 
-    /// Harm that a wait can avoid makes the stop wait. Any other harm is its cost.
+    /// Turns a forecast into the answer for a stop. If waiting could avoid the harm, the stop must
+    /// wait. Any other harm is reported as the cost of the stop.
     fn answer_from_forecast(
         &self,
         stopped: &[InstanceName],

@@ -1,6 +1,7 @@
-//! What the leader does about moves: which service goes next, and when a round is over.
-//!
-//! It reads everything from the rows, so a new leader goes on where the last one was.
+//! Drives moves, which relocate the primaries of many services for an evacuation or a failback. The
+//! Raft leader decides which service moves next, and when a round (one attempt at the move) ends.
+//! Progress is read from the replicated state, so a new leader continues where the previous one
+//! stopped.
 
 pub mod plan;
 #[cfg(test)]
@@ -25,23 +26,25 @@ use crate::state::role::row::Approval;
 use crate::state::role::row::RoleOperation;
 use crate::time::{ClockReading, Micros};
 
-/// A round waits this long for obstacles to pass, such as agents that look for a new leader.
+/// How long an idle round of a move waits for temporary obstacles to clear, such as agents that are
+/// looking for a new leader.
 const OBSTACLE_GRACE_PERIOD: Micros = Micros::from_ms(5_000);
 
-/// How far the operation of a step is.
+/// Progress of one service's switchover or failover within a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveProgress {
-    /// It goes on.
+    /// The operation is in progress.
     Running,
-    /// It waits for people.
+    /// The operation is waiting for approval.
     Asking,
     /// The new primary takes writes.
     Moved,
-    /// It is over, and the primary is not where the move wants it.
+    /// The operation ended or was denied, and the primary is not at the move's destination.
     Failed,
 }
 
-/// The operations of the newest round of a move.
+/// Returns the operations started in the newest round of a move, each with its service and
+/// progress.
 pub fn started_operations<'s>(
     state: &'s ReplicatedState,
     row: &'s MoveRow,
@@ -54,7 +57,8 @@ pub fn started_operations<'s>(
             row.wish.area.contains(&primary.locality) == (row.wish.kind == MoveKind::Failback);
         let answer =
             operation.approval.as_ref().map(|asked| asked.answer.as_ref().map(|it| it.granted));
-        // A repair waits for minutes if an instance is gone, and a move does not.
+        // If an instance is gone, the repair phase waits for minutes. The move does not wait for
+        // that phase to end.
         let mut others =
             role.instances.iter().filter(|(one, _)| Some(*one) != operation.from.as_ref());
         let one_is_gone = !operation.kind.is_planned()
@@ -77,11 +81,11 @@ pub fn started_operations<'s>(
     })
 }
 
-/// Whether one yes for a whole move covers this loss. `ceilings` has milliseconds by tier, and `u64::MAX`
-/// allows an unknown loss too.
+/// Checks that an approval for a whole move allows `loss` for a service of `tier`. `ceilings` maps
+/// each tier to the allowed loss in milliseconds, where `u64::MAX` also allows an unknown loss.
 ///
 /// # Errors
-/// Why the service must be asked about alone.
+/// Returns why this service needs its own approval.
 pub fn check_loss_ceiling(
     ceilings: &BTreeMap<u32, u64>,
     tier: u32,
@@ -99,11 +103,12 @@ pub fn check_loss_ceiling(
     }
 }
 
-/// A yes to a whole move is given without its questions on the screen, so it skips no proof unless it says
-/// so.
+/// Checks that an approval for a whole move waives the proof of fencing only if `unproven_fence`
+/// explicitly allows it. The approver does not see the individual requests.
 ///
 /// # Errors
-/// A plain yes to this question would allow an unproven fence.
+/// Fails if approving `asked` would skip the proof that the old primary is fenced, and
+/// `unproven_fence` is false.
 pub fn check_fence_waiver(asked: &Approval, unproven_fence: bool) -> Result<(), Reason> {
     if asked.without_out && !unproven_fence {
         return Err(reason!(needs_unproven_fence));
@@ -111,16 +116,17 @@ pub fn check_fence_waiver(asked: &Approval, unproven_fence: bool) -> Result<(), 
     Ok(())
 }
 
-/// The leader's memory between looks.
+/// Advances evacuations and failbacks on the Raft leader.
 #[derive(Clone, Debug, Default)]
 pub struct MoveDecider {
     tenure: LeaderTenure,
-    /// Since when nothing runs in each round.
+    /// For each round of a move with no running operation, the time at which it became idle.
     idle_since: BTreeMap<Revision, ClockReading>,
 }
 
 impl MoveDecider {
-    /// What to propose now. The caller waits for these proposals before it looks again.
+    /// Returns the commands that move the next services or end a round. The caller waits for their
+    /// results before calling again.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let mut decision = Decision::default();
         if !self.tenure.is_warmed_up(view) {
@@ -145,7 +151,8 @@ impl MoveDecider {
     }
 }
 
-/// Proposes the next steps. If nothing runs: whether waiting is of no use, and how the round would end.
+/// Proposes the next steps of a move. Returns `None` while an operation is running. Otherwise
+/// returns whether the round can end without further waiting, and the reason to record.
 fn advance_move(
     view: &LeaderView<'_>,
     row: &MoveRow,
@@ -166,7 +173,8 @@ fn advance_move(
             MoveProgress::Failed => failed = Some(name),
             MoveProgress::Running | MoveProgress::Asking => {
                 runs = true;
-                // An operation that only waits for a standby to return holds no other service up.
+                // An operation that only waits for a standby to return does not delay other
+                // services.
                 let to = operation.kind.requested_candidate().filter(|_| {
                     operation.kind.is_planned() && operation.phase != RoleChangePhase::Repair
                 });
@@ -185,7 +193,8 @@ fn advance_move(
     let goes_on = is_forced || failed.is_none() || leaves_out(Mutant::FailureStopsMove);
     for MoveStep { service, to, forced, .. } in waiting.into_iter().filter(|_| goes_on) {
         let (Ok((to, host)), Some(role)) = (to, state.roles().get(&service)) else { continue };
-        // A service without a primary waits for no other one.
+        // A forced failover ignores the limit on parallel moves, because its service has no working
+        // primary.
         if forced || hosts.len() < row.wish.parallel as usize && !hosts.contains(&host) {
             hosts.extend((!forced).then_some(host));
             decision.explain(

@@ -1,4 +1,5 @@
-//! Which services leave an area, where each goes, and what is in the way of the others.
+//! Plans an evacuation or failback: which primaries must move, where each goes, and what blocks
+//! those that cannot move.
 
 use std::cmp::Reverse;
 
@@ -15,65 +16,66 @@ use crate::state::ReplicatedState;
 use crate::state::moves::{Area, MoveKind, MoveRequest, evacuation_reason_prefix};
 use crate::state::role::row::InstanceRow;
 
-/// What a plan needs to know of one service. Nodes read it from their state. The command line reads it from
-/// answers, for a cluster that keeps no moves yet.
+/// The facts about one service that are needed to plan a move. Coordinators read them from the
+/// replicated state. The CLI builds them from RPC replies for a cluster that does not store moves
+/// yet.
 #[derive(Clone, Debug)]
 pub struct MovePlanInput<'a> {
-    /// As declared.
+    /// The service's declaration.
     pub spec: &'a ServiceSpec,
-    /// The primary; empty: there is none.
+    /// Name of the primary, or empty if there is none.
     pub primary: &'a str,
-    /// The instances that are heard, and not quarantined.
+    /// The instances whose agents are reporting, and that are not quarantined.
     pub live: Vec<&'a str>,
-    /// The instances in areas that an evacuation has closed.
+    /// The instances in zones or regions that have been evacuated.
     pub evacuated: Vec<&'a str>,
     /// The whole service is quarantined.
     pub is_quarantined: bool,
-    /// The principal that paused it, and why.
+    /// Who paused the service and why, if it is paused.
     pub paused: Option<(&'a str, &'a str)>,
-    /// Its newest operation, without those that were given up.
+    /// The service's newest operation, ignoring those that ended without choosing a primary.
     pub last_operation: Option<LastOperation<'a>>,
 }
 
 /// The newest operation of a service.
 #[derive(Clone, Debug, Default)]
 pub struct LastOperation<'a> {
-    /// Its kind and number, while it is not over.
+    /// The operation's kind and id, or `None` if it has ended.
     pub in_progress: Option<(&'a str, u64)>,
-    /// Its fence is open.
+    /// True while Regent is fencing the old primary.
     pub is_fenced: bool,
-    /// It has granted the role, and the first commit of the new primary has not returned.
+    /// True if the operation has chosen a new primary whose first commit has not yet completed.
     pub awaits_first_commit: bool,
-    /// Its reason.
+    /// The reason recorded for the operation.
     pub reason: &'a str,
-    /// The primary before it.
+    /// Name of the primary before the operation.
     pub from: &'a str,
-    /// The primary after it; empty: none was granted.
+    /// Name of the primary after the operation, or empty if none was chosen.
     pub to: &'a str,
 }
 
-/// One service that is to move.
+/// The planned move of one service's primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveStep {
-    /// Its name.
     pub service: ServiceName,
-    /// How important it is; 0 is the most important.
+    /// The service's tier, where 0 is the most important.
     pub tier: u32,
-    /// The primary now.
+    /// The current primary.
     pub from: InstanceName,
-    /// The next primary, and its host; or what is in the way.
+    /// The new primary and its host, or the reason why the service cannot move.
     pub to: Result<(InstanceName, String), Reason>,
-    /// It takes a failover, which may lose commits and then asks people.
+    /// True if the move needs a failover instead of a switchover. A failover that may lose commits
+    /// requires approval.
     pub forced: bool,
 }
 
-/// The host of an instance, as far as its declaration says.
+/// Returns the declared host of an instance, or its address if no host is declared.
 pub(super) fn host_of(one: &InstanceSpec) -> &String {
     if one.locality.host.is_empty() { &one.address } else { &one.locality.host }
 }
 
 impl<'a> MovePlanInput<'a> {
-    /// All services of a state that have a role.
+    /// Builds the planning input for every service that has a role record in `state`.
     pub fn all(
         state: &'a ReplicatedState,
         is_reporting: impl Fn(&ServiceName, &InstanceName, &InstanceRow) -> bool,
@@ -122,7 +124,8 @@ impl<'a> MovePlanInput<'a> {
         self.spec.can_be_primary(one) && self.live.contains(&one.name.as_str())
     }
 
-    /// Why its primary cannot change now. A failover needs no primary, and ends an operation without a fence.
+    /// Returns why the primary cannot change now, if anything prevents it. A `forced` move (a
+    /// failover) needs no running primary, and can replace an operation that is not fencing.
     fn obstacle(&self, forced: bool) -> Option<Reason> {
         if self.is_quarantined {
             return Some(reason!(move_meets_quarantine));
@@ -137,12 +140,14 @@ impl<'a> MovePlanInput<'a> {
             self.last_operation.as_ref().filter(|last| !forced || last.is_fenced)?.in_progress?;
         let is_granted = self.last_operation.as_ref().is_some_and(|last| !last.to.is_empty());
         let waits_for_absent = is_granted && self.live.len() < self.spec.instances.len();
-        // A new primary that lacks standbys never opens, and only a switchover ends that wait.
+        // A new primary that lacks standbys never starts accepting clients, and only a switchover
+        // ends that wait.
         let is_unopened = self.last_operation.as_ref().is_some_and(|last| last.awaits_first_commit);
         (!waits_for_absent && !is_unopened).then(|| reason!(work_under_way, kind, id))
     }
 
-    /// Where an evacuation takes it; `None`: its primary is outside.
+    /// Chooses the new primary for an evacuation, or returns `None` if the primary is already
+    /// outside the evacuated area.
     fn evacuation_target(
         &self,
         from: &InstanceSpec,
@@ -158,7 +163,8 @@ impl<'a> MovePlanInput<'a> {
         let is_open = |one: &&InstanceSpec| {
             !self.evacuated.contains(&one.name.as_str()) || leaves_out(Mutant::MoveAvoidsClosed)
         };
-        // Its own region first: a zone that fails is no reason to cross an ocean.
+        // Prefer the primary's own region, because a failing zone is no reason to move to a distant
+        // region.
         let best = free.filter(is_open).max_by_key(|one| {
             let region = &one.locality.region;
             let rank = self.spec.policy.placement.region_rank(region);
@@ -174,7 +180,8 @@ impl<'a> MovePlanInput<'a> {
         area.contains(&from.locality).then(|| best.ok_or_else(nowhere))
     }
 
-    /// Where a failback takes it; `None`: no evacuation of `area` was the last to move it.
+    /// Chooses the new primary for a failback, or returns `None` if the primary's last move was not
+    /// an evacuation of `area`.
     fn failback_target(&self, area: &Area) -> Option<Result<&'a InstanceSpec, Reason>> {
         let last = self.last_operation.as_ref().filter(|last| {
             last.reason.starts_with(&evacuation_reason_prefix(area)) && last.to == self.primary
@@ -185,7 +192,7 @@ impl<'a> MovePlanInput<'a> {
     }
 }
 
-/// The services that are still to move, the most important first.
+/// Returns a step for each service that still has to move, most important first.
 pub fn remaining_steps(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<MoveStep> {
     let steps = all.iter().filter_map(|known| {
         let from = known.instance(known.primary)?;
@@ -204,8 +211,8 @@ pub fn remaining_steps(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<Mov
     steps
 }
 
-/// Puts one of the least important services first: it shows whether the move works. A forced move has no
-/// time for that.
+/// Puts the least important movable service first, as a canary that shows whether the move works. A
+/// forced move is too urgent for that, and keeps its order.
 pub fn canary_first(wish: &MoveRequest, mut steps: Vec<MoveStep>) -> Vec<MoveStep> {
     if let Some(at) =
         steps.iter().rposition(|step| step.to.is_ok() && wish.kind != MoveKind::Forced)
@@ -215,10 +222,11 @@ pub fn canary_first(wish: &MoveRequest, mut steps: Vec<MoveStep>) -> Vec<MoveSte
     steps
 }
 
-/// What still depends on an area, by the forecast for its loss; empty: it may be switched off.
+/// Describes everything that still depends on `area`, based on a forecast of its loss. If the list
+/// is empty, the area can be switched off.
 pub fn area_dependencies(area: &Area, view: &LeaderView<'_>, voters: &[Voter]) -> Vec<String> {
     let (events, mut left) = ([ForecastEvent::Down(area.clone())], Vec::new());
-    // The loss of the majority is one line, and not one for each service.
+    // Pass no voters, so that a lost majority is reported once instead of once per service.
     let mut forecaster = Forecaster::new(view, &events, &[], None);
     for spec in view.state.services().values().map(|row| &row.spec) {
         let (name, is_there) = (&spec.name, |one: &InstanceSpec| area.contains(&one.locality));

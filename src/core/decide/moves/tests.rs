@@ -1,4 +1,4 @@
-//! The plans of moves.
+//! Tests the planning of evacuations and failbacks: which services move, and in which order.
 
 #![allow(clippy::unwrap_used)]
 

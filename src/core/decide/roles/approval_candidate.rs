@@ -1,9 +1,10 @@
-//! Which candidate an approval request proposes, and when another candidate replaces it (protocol.md H10,
-//! N15).
+//! Chooses which candidate a failover's approval request proposes, and when another candidate
+//! replaces it. See the superseded approval request rule (H10) and the unknown replication position
+//! rule (N15).
 //!
-//! A new request starts without votes, so the request must not alternate between candidates. It therefore
-//! moves only to a candidate with strictly more data, to the one that an operator names, or away from one
-//! that has been unavailable for a while.
+//! A new request starts without votes, so the request must not alternate between candidates. It
+//! changes only to a candidate with strictly more data, to one that an operator specifies, or away
+//! from one that has been unavailable for a while.
 
 use super::ReconcilePass;
 use super::candidates::PromotionCandidate;
@@ -19,36 +20,42 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
 
-/// How much data an instance probably has, the least first. It only orders candidates: no proof and no loss
-/// bound depends on it.
+/// Estimate of how much data an instance has, ordered from least to most. It is used only to sort
+/// candidates: no safety proof or loss bound depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DataRank {
+    /// The instance has no data.
     Empty,
-    /// The position is unknown, and this leader has not seen an earlier one.
+    /// The instance's replication position is unknown, and this Raft leader has not seen an earlier
+    /// one.
     Unseen,
-    /// A position that is too old for the loss bound, or the last one seen before it became unknown.
+    /// The instance's position is too old to satisfy the loss bound, or is only the last one seen
+    /// before it became unknown.
     Reached {
         epoch: Epoch,
         end: Lsn,
+        /// True if this is the instance's current position, and false if it is only the last one
+        /// seen.
         is_known: bool,
     },
-    /// The position is unknown, but this instance was the last to accept writes.
+    /// The instance's replication position is unknown, but it was the last instance to accept
+    /// writes.
     LastPrimary,
-    /// A position that no guess outranks. Every position of PostgreSQL is one.
-    Current {
-        epoch: Epoch,
-        end: Lsn,
-    },
+    /// A known, recent position, which ranks above every estimate. All PostgreSQL positions have
+    /// this rank.
+    Current { epoch: Epoch, end: Lsn },
 }
 
 impl DataRank {
+    /// Returns true if this Raft leader has never seen a replication position for the instance.
     pub(super) fn is_unseen(self) -> bool {
         self == Self::Unseen
     }
 
-    /// Whether there is evidence that this is more data than `other`.
+    /// Returns true if there is evidence that this rank represents more data than `other`.
     pub(super) fn exceeds(self, other: Self) -> bool {
-        // A new leader has not seen the earlier position for which its predecessor chose `other`.
+        // The previous Raft leader may have chosen `other` because of a position that this leader
+        // never saw. A known but old position is therefore no evidence of more data.
         let is_incomparable =
             other.is_unseen() && matches!(self, Self::Reached { is_known: true, .. });
         self > other && !is_incomparable
@@ -56,7 +63,7 @@ impl DataRank {
 }
 
 impl ReconcilePass<'_> {
-    /// The rank of an instance that reports `position`.
+    /// Estimates how much data an instance has, given the replication `position` that it reports.
     pub(super) fn data_rank(&self, name: &InstanceName, position: Position) -> DataRank {
         let Position { epoch, end, .. } = position;
         let is_ranked =
@@ -79,7 +86,8 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Notes since when the candidate of the open request cannot be promoted, for example during a restart.
+    /// Records since when the candidate of the open approval request has been unavailable for
+    /// promotion, for example because it is restarting.
     pub(super) fn track_candidate_absence(&mut self, fence: &Fence) {
         let is_away = self.approval_request(fence).is_some_and(|asked| {
             fence.receipts.get(&asked.candidate).is_none_or(|it| it.position.is_none())
@@ -89,8 +97,9 @@ impl ReconcilePass<'_> {
         self.memory.candidate_unavailable_since = is_away.then_some(since);
     }
 
-    /// The index of the candidate to request approval for. `since` is how long this leader has known the
-    /// fence. `None`: there is no candidate, or it is too early to choose one.
+    /// Returns the index in `candidates` of the instance to request approval for, or `None` if
+    /// there is no candidate or it is too early to choose. `since` is how long this Raft leader has
+    /// known of the fence.
     ///
     /// With PostgreSQL, the first candidate has already tried to fetch the WAL that it lacks.
     pub(super) fn candidate_for_approval(
@@ -122,16 +131,19 @@ impl ReconcilePass<'_> {
             .filter(|at| !asked.is_some_and(|it| self.denial_blocks_replacement(it, name(*at))))
             .collect();
         let reachable = better.iter().copied().filter(|at| self.has_fresh_report(name(*at)));
-        // Of equal ranks `max_by_key` returns the last, and the preferred candidate comes first.
+        // The candidates are in order of preference, and `max_by_key` returns the last of equal
+        // elements, so iterate in reverse.
         match reachable.rev().max_by_key(|at| rank(*at)) {
             Some(best) => Some(best),
-            // A new leader may not have heard the better one yet.
+            // Wait, because a newly elected Raft leader may not have received the better
+            // candidate's report yet.
             None if !better.is_empty() && since < CANDIDATE_UNREACHABLE_TIMEOUT => None,
             None => Some(present),
         }
     }
 
-    /// Whether an operator has asked for this instance, or for its region.
+    /// Returns true if an operator requested this instance, or its region, as the target of the
+    /// operation.
     fn is_operator_choice(&self, fence: &Fence, one: &InstanceSpec) -> bool {
         let extras = self.view.state.extras().get(self.name);
         !self.is_automatic(fence)
@@ -141,13 +153,19 @@ impl ReconcilePass<'_> {
             }
     }
 
+    /// Returns true if Regent started the fence's operation automatically, and not at an operator's
+    /// request.
     pub(super) fn is_automatic(&self, fence: &Fence) -> bool {
         let row = self.view.state.operations().get(&(self.name.clone(), fence.operation));
         row.is_some_and(|row| row.is_automatic())
     }
 
-    /// H3: a denial keeps the policy from leaving the region when the hold ends. A new request would lift
-    /// that.
+    /// Returns true if a denied request must not be replaced by a request for `other`, an instance
+    /// in another region.
+    ///
+    /// Under the cross-region approval rule (H3), a denial also stops the policy from failing over
+    /// to another region when the primary's failsafe mode ends. A new request would cancel that
+    /// denial.
     fn denial_blocks_replacement(&self, asked: &Approval, other: &InstanceName) -> bool {
         asked.is_denied()
             && self
@@ -158,13 +176,15 @@ impl ReconcilePass<'_> {
             && self.evidence(None).is_some_and(|case| case.failsafe_end().is_some())
     }
 
-    /// Why a request no longer describes its candidate. A restart can change the data behind a driver.
+    /// Returns a reason to replace the approval request if its candidate no longer has the data
+    /// that the approvers were shown. This can happen when a driver-managed server restarts.
     pub(super) fn changed_data_reason(&self, asked: &Approval) -> Option<Reason> {
         let case = self.evidence(None).filter(|_| self.engine() == EngineKind::Driver)?;
         let (shown, held) = (asked.terms.as_ref()?.least?, case.wal_position_of(&asked.candidate)?);
         let has_changed = match (DataExtent::from_position(shown), DataExtent::from_position(held))
         {
-            // A request from before the fence shows a position that could still advance.
+            // A request made before fencing shows a position that could still advance, so only a
+            // lower position counts as a change.
             (DataExtent::Known(_), DataExtent::Known(_)) => !held.covers(&shown),
             _ => held != shown,
         };
@@ -172,8 +192,8 @@ impl ReconcilePass<'_> {
             .then(|| reason!(candidate_data_changed, candidate = asked.candidate))
     }
 
-    /// Adds to the reason for a request that its candidate is empty or outdated, or why it was chosen
-    /// without a position.
+    /// Adds a warning to the reason for an approval request if the candidate is empty, has outdated
+    /// data, or was chosen without a known replication position.
     pub(super) fn with_data_warning(
         &self,
         why: &Reason,
@@ -181,7 +201,8 @@ impl ReconcilePass<'_> {
         holds: Option<Position>,
     ) -> Reason {
         let doubt = match holds.map(|it| self.data_rank(candidate, it)) {
-            // Under a fence, the missing proof says so already.
+            // Once fencing has begun, the explanation of the missing proof already says that the
+            // candidate is empty.
             Some(DataRank::Empty) if self.role.fence.is_none() => {
                 reason!(empty_would_wipe, candidate)
             }
@@ -211,7 +232,8 @@ impl ReconcilePass<'_> {
     }
 }
 
-/// The last primary that let clients in, if the log still knows it.
+/// Returns the last primary that accepted client connections, or `None` if the Raft log no longer
+/// records it.
 fn last_writer<'a>(case: &FailoverEvidence<'a>) -> Option<&'a InstanceName> {
     if !case.has_never_admitted_clients {
         return case.role.holder.as_ref();

@@ -1,4 +1,10 @@
-//! Questions to people, and what follows from their answers (protocol.md H).
+//! Decides when the Raft leader requests approval for a failover, and how it acts on the approvers'
+//! decision.
+//!
+//! An approval is needed when the leader cannot prove that the old primary is fenced or that the
+//! candidate has every acknowledged commit, or when the policy requires one. The leader first waits
+//! briefly for proofs that may still arrive. Even after an approval, it prefers an outcome without
+//! data loss if the old primary or a synchronous standby returns.
 
 use super::fence::{OUT_OF_SCOPE, REINSTATE_AFTER, promotion_proofs};
 use super::{ReconcileAction, ReconcilePass};
@@ -15,20 +21,23 @@ use crate::state::role::row::{Approval, Fence, RoleOperation};
 use crate::state::version::REGIONS_LEVEL;
 use crate::time::Micros;
 
-/// An approved loss waits this long for the receipt of an instance that has come back, and may make it
-/// needless.
+/// How long a failover with an approved data loss waits for the WAL position of an instance that
+/// has come back, because that instance may have the missing commits.
 const RETURNED_INSTANCE_WAIT: Micros = Micros::from_ms(3_000);
 
 impl ReconcilePass<'_> {
-    /// Whether the cluster has the level for questions with terms.
+    /// Returns true if the cluster's feature level supports approval requests with `Terms`, such as
+    /// an expiry and a minimum WAL position.
     pub(super) fn supports_approval_terms(&self) -> bool {
         self.view.state.cluster().feature_level >= REGIONS_LEVEL
     }
 
-    /// People may allow what the proofs lack, where the policy lets them be asked.
+    /// Requests approval to promote `candidate` when proofs are missing or the policy requires it,
+    /// and proposes the promotion once the approval is granted.
     ///
     /// # Errors
-    /// What keeps the candidate from being granted, where that is more than the proofs lack.
+    /// Returns an error if there is nothing to propose now. It holds the reason to display, such as
+    /// a pending or denied request, or `None` if there is nothing to add to the missing proofs.
     pub(super) fn seek_approval(
         &self,
         fence: &Fence,
@@ -47,7 +56,8 @@ impl ReconcilePass<'_> {
         let mut why = lacks.or_else(far).or(yes).ok_or(None)?;
         let asks = match case.policy.loss_bound.on_violation {
             OnViolation::Ask => true,
-            // G2: without a holder, no later proof can come.
+            // Without a known primary, no further proof can arrive, so only an approval can unblock
+            // the failover. See the post-restore fencing wait (G2).
             OnViolation::Accept => {
                 self.role.holder.is_none()
                     || case.forced_approval_reason(fence, candidate).is_some()
@@ -90,7 +100,8 @@ impl ReconcilePass<'_> {
                 }
             }
         }
-        // Asked too early, people would be asked about what a moment later needs no answer.
+        // Wait briefly first. Otherwise approvers could be paged for a proof that arrives a moment
+        // later.
         let since = self.memory.fence_since.map_or(Micros(0), |(_, at)| self.view.now.since(at));
         if since < self.approval_request_delay() && !lacks_only_yes {
             return Err(Some(why));
@@ -107,7 +118,8 @@ impl ReconcilePass<'_> {
         ))
     }
 
-    /// Why a grant needs a yes beside its proofs.
+    /// Returns why promoting `candidate` needs an approval even if all safety proofs are present,
+    /// or `None` if it does not.
     pub(super) fn required_approval_reason(
         &self,
         case: &FailoverEvidence<'_>,
@@ -126,8 +138,12 @@ impl ReconcilePass<'_> {
         })
     }
 
-    /// A standby names the end of its WAL only after its replay (D15). While that advances, and the candidate
-    /// has all WAL that the standby reports, an approval would be about a loss that does not exist.
+    /// Returns a reason to delay the approval request while a synchronous standby is still
+    /// replaying WAL.
+    ///
+    /// Under the complete replay rule (D15), a standby reports its final LSN only after replay.
+    /// While its replay advances and the candidate has all the WAL that it has reported so far, a
+    /// request would show a data loss that does not exist.
     fn replay_wait_reason(
         &self,
         fence: &Fence,
@@ -146,14 +162,16 @@ impl ReconcilePass<'_> {
                 && self.is_reachable(instance)
                 && fence.receipts.get(instance).is_some_and(|it| it.position.is_none())
                 && candidate_position?.covers(&seen.position?);
-            // The figure is rounded, because each new line of the leader goes to its log.
+            // Round the figure, because the leader logs every status line that changes.
             let mib = (seen.replay_lag_bytes >> 20).max(1).next_multiple_of(16);
             is_awaited.then(|| reason!(awaits_replay, instance, mib, candidate))
         };
         self.role.instances.keys().find_map(replays)
     }
 
-    /// Why a request has to be replaced, whatever loss it shows.
+    /// Returns why an approval request must be replaced regardless of its data loss: it is for
+    /// another candidate, it is stale, or the candidate's data has changed. Returns `None` if it is
+    /// still valid.
     pub(super) fn void_request_reason(
         &self,
         asked: &Approval,
@@ -166,7 +184,8 @@ impl ReconcilePass<'_> {
         stale.or_else(|| self.changed_data_reason(asked))
     }
 
-    /// The proposal of a question. `broken` is the ceiling that makes the one before it void.
+    /// Builds the proposal that opens an approval request. `broken` describes the limit of the
+    /// previous request that was exceeded, if that is why a new request is needed.
     pub(super) fn propose_approval_request(
         &self,
         operation: Revision,
@@ -192,7 +211,8 @@ impl ReconcilePass<'_> {
                 let proof = reason!(proof_by_hard_rpo, candidate, rpo_ms);
                 reason!(ask_bounded_promotion, candidate, why, proof)
             }
-            // G3: no later proof can bound this loss, so the approval is all that is missing.
+            // After a restore of the coordinators, no later proof can limit this data loss, so only
+            // the approval is missing. See the post-restore data loss rule (G3).
             (None, None) => {
                 match case.fencing_proof(candidate).ok().filter(|_| self.role.holder.is_none()) {
                     Some(out) => {
@@ -250,9 +270,12 @@ impl ReconcilePass<'_> {
             .map(|row| &**row)
     }
 
-    /// Whether a plain approval also waives the proof that the old primary has stopped. It does only where no
-    /// such proof can be waited for, and the fence was opened before this request (docs/adr/0023). Any key in
-    /// `[policy.approvals]` prevents it; `explicit_fence_waiver` exists for that purpose alone.
+    /// Returns true if an ordinary approval also waives the proof that the old primary has stopped.
+    ///
+    /// It does so only if no such proof can be expected and fencing began before the request
+    /// (docs/adr/0023), or at a feature level without approval terms. Setting any key in
+    /// `[policy.approvals]` turns the implicit waiver off, and `explicit_fence_waiver` exists only
+    /// for that purpose.
     fn approval_waives_fencing_proof(&self) -> bool {
         let policy = &self.spec.policy;
         let is_unbidden = self
@@ -273,15 +296,20 @@ impl ReconcilePass<'_> {
         !is_strict || !self.supports_approval_terms()
     }
 
-    /// Whether a granted approval lacks OUT. Its ceilings are judged when that proof has come.
+    /// Returns true if a granted approval must still wait for proof that the old primary is fenced.
+    /// The approval's loss limits are checked once that proof arrives.
     fn awaits_fencing_proof(&self, case: &FailoverEvidence<'_>, asked: &Approval) -> bool {
         let needs_proof = !asked.without_out && !self.approval_waives_fencing_proof();
         case.fencing_proof(&asked.candidate).is_err()
             && (needs_proof || self.will_expiry_prove_fencing(case))
     }
 
-    /// H4: an old primary that is back goes before an approved loss, and so do standbys that hold its
-    /// commits.
+    /// Returns an action that avoids an approved data loss, or `None` if the promotion should
+    /// proceed.
+    ///
+    /// Under the returning primary precedence rule (H4), an old primary that has come back gets its
+    /// role again. The leader also waits briefly for a returning synchronous standby, which may
+    /// have the missing commits.
     pub(super) fn lossless_alternative(
         &self,
         fence: &Fence,
@@ -292,7 +320,7 @@ impl ReconcilePass<'_> {
             .holder
             .as_ref()
             .filter(|it| *it != candidate && !leaves_out(Mutant::HolderFirst))?;
-        // A drill has stopped that primary on purpose, and loses nothing.
+        // This does not apply to a drill, which stopped the primary on purpose and loses no data.
         self.evidence(None).filter(|case| case.drill.is_none())?;
         if let Some(back) = self
             .reinstate_old_primary(fence, REINSTATE_AFTER, false)
@@ -317,7 +345,7 @@ impl ReconcilePass<'_> {
         )))
     }
 
-    /// Whether `apply` would take a grant by this approval.
+    /// Returns true if the state machine would accept a promotion that is based on this approval.
     fn approval_permits_grant(&self, approval: &Approval, loss: DataLoss) -> bool {
         let name = &approval.candidate;
         self.evidence(Some(approval.id)).is_some_and(|case| {
@@ -328,7 +356,8 @@ impl ReconcilePass<'_> {
         })
     }
 
-    /// Proofs that time brings are waited for first: a lapse, a receipt.
+    /// Returns how long to wait after fencing begins before requesting approval. This leaves time
+    /// for proofs that arrive on their own, such as a lease expiry or a fence acknowledgement.
     fn approval_request_delay(&self) -> Micros {
         let lapse = match self.spec.policy.mode {
             ReplicationMode::Lease if self.role.holder.is_some() => {

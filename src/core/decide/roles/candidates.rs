@@ -1,4 +1,8 @@
-//! Which instance could be the next primary, and whether a failover could succeed at all.
+//! Ranks the instances that could become the next primary, and checks whether a failover could
+//! succeed at all.
+//!
+//! Fencing stops the old primary, so the Raft leader runs this check first. Otherwise a mild fault
+//! could turn into an outage with no instance to promote.
 
 use std::cmp::Reverse;
 
@@ -16,28 +20,31 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Fence, ServiceRole};
 use crate::time::Micros;
 
-/// A primary that is down, or answers no query, while no instance could follow it, is left to itself for this
-/// long: a restart in place (E4) is quicker than the way back under a fence.
+/// How long to leave a primary that is down or unresponsive to recover by itself when no other
+/// instance could replace it. An in-place restart (E4) is faster than fencing the primary and
+/// promoting it again.
 const SELF_RECOVERY_WAIT: Micros = Micros::from_ms(10_000);
-/// Instances that could prove that nothing is lost are waited for this long before people are asked to
-/// go on without them.
+/// How long to wait for the unreachable standbys that could prove a failover lossless, before
+/// requesting approval to continue without them.
 const MISSING_STANDBYS_WAIT: Micros = Micros::from_ms(30_000);
 
-/// What is said of one instance as a candidate.
+/// An instance that could be promoted, with the WAL position from its fence acknowledgement.
 pub struct PromotionCandidate<'a> {
-    /// The instance.
+    /// The instance's declaration.
     pub spec: &'a InstanceSpec,
-    /// How far it holds.
+    /// End of the instance's WAL.
     pub position: Position,
 }
 
 impl<'l> ReconcilePass<'l> {
-    /// A fence stops the old primary: it is not opened when no instance could follow it (S13). `waited`: how
-    /// long a failover has been called for and could not be begun.
+    /// Checks that a failover could end with a working primary, and otherwise returns the obstacle.
+    /// `waited` is how long a failover has been needed but blocked.
     ///
-    /// If no other instance can take over, the old primary itself can, once it has stopped: its own disk
-    /// holds everything. If no proof will ever come, people decide. Inside a region they are asked
-    /// under the fence, where the figures stand still.
+    /// Fencing stops the old primary, so under the operation liveness rule (S13) it must not begin
+    /// if nothing could be promoted. The old primary itself can be promoted again after it has
+    /// stopped, because its own disk has every commit. If the proofs are never going to arrive,
+    /// approvers decide. Within a region, their approval is requested after fencing begins, when
+    /// the WAL positions no longer change.
     pub(super) fn check_failover_feasible(&self, waited: Micros) -> Result<(), Reason> {
         if self.can_repromote_old_primary(waited) {
             return Ok(());
@@ -59,7 +66,9 @@ impl<'l> ReconcilePass<'l> {
         }
     }
 
-    /// Whether enough instances are heard to prove that nothing is lost, where that can be proved.
+    /// Checks that enough instances are reachable to obtain the proofs for a failover. In quorum
+    /// mode, enough synchronous standbys must be reachable to prove that no commit is lost. In
+    /// lease mode, it must be possible to end the primary's failsafe mode.
     pub(super) fn check_proofs_obtainable(&self) -> Result<(), Reason> {
         if self.spec.policy.mode == ReplicationMode::Lease {
             return self.check_failsafe_end_provable();
@@ -89,7 +98,8 @@ impl<'l> ReconcilePass<'l> {
         Ok(())
     }
 
-    /// Why nothing is done: no instance is there, or only one that people have to choose.
+    /// Explains why there is no candidate for an automatic failover: either none is reachable, or
+    /// the reachable ones are outside the failover scope and must be chosen by an operator.
     pub(super) fn explain_no_candidate_in_scope(&self) -> Reason {
         let holder = self.role.holder.as_ref();
         let mut far = self.spec.instances.iter().filter(|one| {
@@ -103,8 +113,9 @@ impl<'l> ReconcilePass<'l> {
         }
     }
 
-    /// Whether the old primary is there, and leads nothing any more without being granted anew: its
-    /// lease has lapsed where that is final (E2), or it had the time to help itself.
+    /// Returns true if the old primary should be eligible for promotion again. It must be reachable
+    /// and able to write. In addition, either its lease has expired for good under the agent
+    /// takeover rule (E2), or it has had enough time to recover by itself.
     pub(super) fn can_repromote_old_primary(&self, waited: Micros) -> bool {
         let holder = self.role.holder.as_ref();
         let Some(holder) = holder.filter(|it| self.is_reachable(it) && self.has_writable_disk(it))
@@ -116,8 +127,9 @@ impl<'l> ReconcilePass<'l> {
             && (self.is_lease_expiry_final() || waited >= SELF_RECOVERY_WAIT)
     }
 
-    /// Whether proofs are not to be waited for any longer: the old primary has lost its disk, or
-    /// enough of the instances that could prove something have been away for long.
+    /// Returns true if the leader should stop waiting for proofs and rely on an approval. The
+    /// policy must allow that, and either the old primary is quarantined or the failover has been
+    /// blocked for `MISSING_STANDBYS_WAIT`.
     fn should_fall_back_to_approval(&self, waited: Micros) -> bool {
         let policy = self.view.state.policy_in_force(self.name);
         let asks = policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Ask);
@@ -126,7 +138,8 @@ impl<'l> ReconcilePass<'l> {
         asks && (is_lost || waited >= MISSING_STANDBYS_WAIT)
     }
 
-    /// Whether the holder's lease has lapsed where that proves something: then it is final (E2).
+    /// Returns true if the primary's lease has expired and cannot be resumed, so that the primary
+    /// needs a new grant. See the agent takeover rule (E2).
     pub(super) fn is_lease_expiry_final(&self) -> bool {
         self.role.can_expiry_prove_fencing(self.spec.policy.mode)
             && self.role.lease.is_none()
@@ -134,7 +147,8 @@ impl<'l> ReconcilePass<'l> {
             && !self.may_resume_after_expiry()
     }
 
-    /// Whether an instance may be primary and its agent reports.
+    /// Returns true if the instance is allowed to be primary, is within the failover scope, and is
+    /// reachable.
     pub(super) fn could_take_over(&self, one: &InstanceSpec) -> bool {
         self.spec.can_be_primary(one)
             && self.is_in_failover_scope(one)
@@ -148,25 +162,29 @@ impl<'l> ReconcilePass<'l> {
             && fact.is_some_and(|fact| is_fresh(fact, self.view.now))
     }
 
-    /// Whether clients could not write to it.
+    /// Returns true if the instance reports a condition that would keep clients from writing to it
+    /// as primary.
     pub(super) fn would_reject_clients(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
         fact.is_some_and(|fact| condition::is_last_resort_candidate(&fact.observation.conditions))
     }
 
-    /// Whether it hangs, lacks a file, sorts otherwise, or cannot log in to a peer. An operator may choose
-    /// it all the same: that is how the hosts of a service get a new operating system.
+    /// Returns true if the instance hangs, lacks a required file, has a different collation order,
+    /// or cannot log in to a peer. An operator may still choose such an instance, because that is
+    /// how a service's hosts move to a new operating system.
     pub(super) fn is_unfit_host(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
         fact.is_some_and(|it| it.observation.is_poor_candidate())
     }
 
-    /// How far an automatic failover may go from where the holder is.
+    /// Returns true if `candidate` is close enough to the primary for an automatic failover,
+    /// according to `max_failover_scope`.
     pub(super) fn is_in_failover_scope(&self, candidate: &InstanceSpec) -> bool {
         is_in_scope(self.spec, primary_spec(self.spec, self.role), candidate)
     }
 
-    /// For a switchover to a region: another instance there, if the chosen one has gone since.
+    /// Returns another instance in the target region, if a switchover was requested to a region and
+    /// the instance first chosen there has become unreachable.
     pub(super) fn substitute_target(&self, fence: &Fence) -> Option<&'l InstanceName> {
         let region = self.view.state.extras().get(self.name)?.target_region_of(fence.operation)?;
         let is_there = |name: &InstanceName| {
@@ -180,18 +198,28 @@ impl<'l> ReconcilePass<'l> {
         self.spec.instance(&other).map(|one| &one.name)
     }
 
-    /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one
-    /// that people asked for (at whatever distance), one that needs no approval, one that would have
-    /// standbys, one whose host fits the data, one outside of an evacuated area, one with the slot for the
-    /// other site of a pair, the one that holds most, a program's host that has not failed lately, then by
-    /// the holder's zone, by priority and by name.
+    /// Returns the promotable instances that have reported their final WAL position under the open
+    /// fence, best first. In order of importance, the ranking prefers an instance that:
+    ///
+    /// - would accept clients;
+    /// - is the requested target, however far away it is;
+    /// - needs no approval;
+    /// - would have standbys of its own;
+    /// - has a host that is compatible with the data;
+    /// - is outside any evacuated area;
+    /// - has the replication slot for the other half of an active-active pair;
+    /// - has the most WAL;
+    /// - has not failed recently, for a program without data.
+    ///
+    /// Ties are broken by closeness to the old primary, then by priority, and then by name.
     pub(super) fn ranked_candidates(
         &self,
         requested: Option<&InstanceName>,
     ) -> Vec<PromotionCandidate<'l>> {
         let Some(fence) = &self.role.fence else { return Vec::new() };
         let home = primary_spec(self.spec, self.role);
-        // N4: a holder that may have lost its data competes as any recruit does.
+        // A driver-managed primary may lose its data when it restarts, so it competes by position
+        // like any standby, under the restarted primary ranking rule (N4).
         let restarted = home.filter(|one| {
             self.engine() == crate::spec::EngineKind::Driver
                 && self.spec.can_be_primary(one)
@@ -207,8 +235,9 @@ impl<'l> ReconcilePass<'l> {
                 })
                 .collect();
         let case = self.evidence(None);
-        // The leader chose that instance before the receipts, and behind a driver it cannot fetch what it
-        // lacks.
+        // In an automatic failover, the leader chose the target before the final positions were
+        // known. A driver-managed instance cannot fetch the data that it lacks, so the target gets
+        // no preference.
         let is_provisional = self.engine() == crate::spec::EngineKind::Driver
             && !fence.kind.is_planned()
             && self.is_automatic(fence);
@@ -216,7 +245,8 @@ impl<'l> ReconcilePass<'l> {
             let asked_for = requested == Some(&it.spec.name) && !is_provisional;
             let rank = self.data_rank(&it.spec.name, it.position);
             let is_holder = self.role.holder.as_ref() == Some(&it.spec.name);
-            // Without a holder there is no `home`, and distances count from the former primary.
+            // Without a current primary there is no `home`, so distance is measured from the former
+            // primary.
             let is_near = |scope| {
                 case.as_ref().is_none_or(|case| !case.is_outside_former_scope(scope, &it.spec.name))
             };
@@ -239,7 +269,8 @@ impl<'l> ReconcilePass<'l> {
                 (rank, it.position.timeline),
                 self.engine() != crate::spec::EngineKind::Exec
                     || self.cooldown_blocker(&it.spec.name).is_none(),
-                // Without any evidence, the holder is the last choice that was made by the data.
+                // If nothing is known about any instance's data, prefer the old primary, because it
+                // was the last instance to be chosen for its data.
                 is_holder == rank.is_unseen(),
                 (is_near(FailoverScope::Region), tie_break_key(self.spec, home, it.spec)),
             ))
@@ -248,8 +279,9 @@ impl<'l> ReconcilePass<'l> {
     }
 }
 
-/// The next primary if all hold the same: as `Look::candidates` has it, before any receipt is there.
-/// A guess: what is prepared by it is done again where it is wrong, and nothing rests on it.
+/// Predicts the new primary of the open fence before any final WAL position is known, assuming that
+/// all candidates have the same WAL. Safety does not depend on the prediction, and any preparation
+/// based on a wrong one is redone.
 pub fn predicted_primary<'s>(
     spec: &'s ServiceSpec,
     role: &ServiceRole,
@@ -262,7 +294,7 @@ pub fn predicted_primary<'s>(
     best.map(|one| &one.name)
 }
 
-/// The standby that a failover would promote, if all hold the same.
+/// Returns the standby that a failover would promote if all standbys had the same WAL.
 pub(in crate::decide) fn preferred_successor<'s>(
     spec: &'s ServiceSpec,
     role: &ServiceRole,
@@ -271,10 +303,11 @@ pub(in crate::decide) fn preferred_successor<'s>(
     eligible_standbys(spec, role, None).max_by_key(|&one| tie_break_key(spec, home, one))
 }
 
-/// The instance for a request that names only a region: one that could be primary, by priority and name.
+/// Chooses the target for a request that specifies only a region: the live, promotable instance
+/// there with the highest priority, and then the first name.
 ///
 /// # Errors
-/// Why there is none.
+/// Fails if the region has no such instance or already contains the primary.
 pub fn choose_in_region(
     spec: &ServiceSpec,
     region: &str,
@@ -295,14 +328,16 @@ pub fn choose_in_region(
     best.map(|one| one.name.clone()).ok_or_else(why)
 }
 
-/// Whether policy and people allow this instance.
+/// Returns the standbys that may be promoted: the requested target, and those within the policy's
+/// failover scope.
 fn eligible_standbys<'s>(
     spec: &'s ServiceSpec,
     role: &ServiceRole,
     requested: Option<&InstanceName>,
 ) -> impl Iterator<Item = &'s InstanceSpec> {
     let home = primary_spec(spec, role);
-    // A failover to another region can go on there without the instance that was named.
+    // A failover to another region may also use other instances in that region, in case the
+    // requested instance is lost.
     let is_forced = role.fence.as_ref().is_some_and(|fence| !fence.kind.is_planned());
     let remote_target = requested
         .filter(|it| is_forced && home.is_some_and(|home| !spec.is_same_region(&home.name, it)));
@@ -316,8 +351,9 @@ fn eligible_standbys<'s>(
         })
 }
 
-/// Among equals: the holder's zone, then its region where only that acknowledges, then the order of
-/// `primary_regions`, then priority, then the first name.
+/// Returns the sort key that breaks ties between candidates with equal data, where higher is
+/// better. It prefers the primary's zone, then the primary's region if synchronous replication is
+/// limited by region, then the order of `primary_regions`, then priority, and then the first name.
 fn tie_break_key<'s>(
     spec: &ServiceSpec,
     home: Option<&InstanceSpec>,
@@ -334,7 +370,7 @@ fn tie_break_key<'s>(
     (near, stays, rank, one.priority, Reverse(&one.name))
 }
 
-/// The holder as declared: where the primary is, or was.
+/// Returns the declaration of the current or most recent primary, which gives its zone and region.
 pub(super) fn primary_spec<'s>(
     spec: &'s ServiceSpec,
     role: &ServiceRole,
@@ -352,7 +388,8 @@ pub(in crate::decide) fn is_in_scope(
     })
 }
 
-/// The position that a recruit's receipt names.
+/// Returns the final WAL position in a fence acknowledgement, or `None` if it has none or the
+/// standby has not finished its replay.
 fn final_position(receipt: &Receipt) -> Option<Position> {
     receipt.position.filter(|_| receipt.proof >= FenceAckKind::Recruited)
 }

@@ -1,5 +1,10 @@
-//! How far the standbys of an announced switchover are behind. A primary that stops sends them the rest of
-//! its WAL first, and the next one's commits wait for them: both take as long as they are behind.
+//! Checks whether the standbys have caught up far enough for an announced switchover to stop the
+//! primary.
+//!
+//! A primary that shuts down first sends its remaining WAL to the standbys, and the new primary's
+//! commits then wait for those standbys. Both steps take longer the more the standbys lag, and no
+//! writes are accepted meanwhile. The Raft leader therefore lets the standbys catch up while the
+//! old primary still serves clients.
 
 use std::collections::VecDeque;
 
@@ -13,21 +18,26 @@ use crate::role::Lsn;
 use crate::role::observe::Observation;
 use crate::time::{ClockReading, Micros};
 
-/// What a standby receives and replays at once.
+/// A standby whose replay is within this many bytes of the primary counts as caught up, because it
+/// can receive and replay that much WAL almost instantly.
 const CAUGHT_UP_BYTES: u64 = 1 << 20;
-/// A standby further behind than this is waited for.
+/// Maximum replay lag, in time, at which a standby counts as caught up. A switchover waits for a
+/// standby that lags by more than both this and `CAUGHT_UP_BYTES`.
 const CAUGHT_UP_LAG: Micros = Micros::from_ms(1_000);
 
-/// A standby that is not heard or has no stream for this long will not catch up soon: the switchover is
-/// aborted.
+/// A switchover is aborted if a standby that it needs has not reported, or has not streamed, for
+/// this long. Such a standby is unlikely to catch up soon.
 const STANDBY_ABSENCE_TIMEOUT: Micros = Micros::from_ms(10_000);
 
-/// The ends of the primary's WAL within [`CLOSE_WITHIN`], the oldest first, and when each was seen last.
+/// The primary's end-of-WAL LSNs during the last `CAUGHT_UP_LAG`, oldest first, each with the time
+/// at which it was last observed.
 pub(super) type RecentPrimaryLsns = VecDeque<(Lsn, ClockReading)>;
 
 impl ReconcilePass<'_> {
-    /// The instances that a switchover to `to` has to wait for. In another region its commits need standbys
-    /// there, so as many of these must be close as well.
+    /// Returns the standbys that must catch up before a switchover to `to` can begin.
+    ///
+    /// If `to` is in another region, its commits will need synchronous standbys in that region, so
+    /// enough of those must have caught up too.
     pub(super) fn standbys_to_catch_up(&mut self, to: &InstanceName) -> Vec<InstanceName> {
         self.sample_primary_lsn();
         let mut far: Vec<_> =
@@ -46,8 +56,11 @@ impl ReconcilePass<'_> {
         far
     }
 
-    /// Whether `wanted` streams from the primary, or without a wish a standby that could take the role.
-    /// Only a stream brings the primary's last WAL, so without one the role would return after the stop.
+    /// Returns true if the requested switchover target streams from the primary or, when no target
+    /// was requested, if any promotable standby does.
+    ///
+    /// The primary's final WAL reaches a standby only by streaming. Without a stream, the
+    /// switchover would stop the primary and then have to make it primary again.
     pub(super) fn has_streaming_successor(
         &self,
         primary: &Observation,
@@ -65,7 +78,11 @@ impl ReconcilePass<'_> {
         standbys.any(|name| primary.is_streaming_to(name) && is_heir(name))
     }
 
-    /// Why a switchover cannot be expected to begin. It waits for `far`, and perhaps for a stream.
+    /// Returns the reason to abort a switchover whose standbys have been absent for
+    /// `STANDBY_ABSENCE_TIMEOUT`, or `None` to keep waiting.
+    ///
+    /// `far` lists the standbys that still have to catch up. `lacks_stream` is set if no possible
+    /// successor streams from the primary.
     pub(super) fn catch_up_abort_reason(
         &mut self,
         far: &[InstanceName],
@@ -84,8 +101,9 @@ impl ReconcilePass<'_> {
         (now.since(since) >= STANDBY_ABSENCE_TIMEOUT).then_some(why)
     }
 
-    /// Whether the standby has replayed what the primary had written a second ago. WAL that it has only
-    /// received does not count, because a promotion must replay that first.
+    /// Returns true if the standby has replayed all but `CAUGHT_UP_BYTES` of the primary's WAL, or
+    /// all that the primary had written a second ago. WAL that is received but not replayed does
+    /// not count, because a promotion must replay it first.
     fn is_caught_up(&self, name: &InstanceName) -> bool {
         let replayed = self.replayed_position(name).filter(|_| self.has_fresh_report(name));
         let Some((head, replayed)) = self.primary_end_lsn().zip(replayed) else { return false };
@@ -93,12 +111,15 @@ impl ReconcilePass<'_> {
             || self.memory.catch_up_targets.front().is_some_and(|(end, _)| replayed.end >= *end)
     }
 
-    /// Where the primary's WAL ends, if its agent is heard.
+    /// Returns the LSN at which the primary's WAL ends, or `None` if its agent has not reported one
+    /// recently.
     fn primary_end_lsn(&self) -> Option<Lsn> {
         let holder = self.role.holder.as_ref().filter(|name| self.has_fresh_report(name))?;
         Some(self.view.facts.latest_report(self.name, holder)?.observation.position?.end)
     }
 
+    /// Records the primary's current end-of-WAL LSN, and discards samples older than
+    /// `CAUGHT_UP_LAG`.
     fn sample_primary_lsn(&mut self) {
         let (now, head) = (self.view.now, self.primary_end_lsn());
         let chases = &mut self.memory.catch_up_targets;

@@ -1,8 +1,10 @@
-//! A failover to another region: the question comes before the fence (protocol.md H3).
+//! Drives a failover to another region, in which the approval request comes before the fence. This
+//! is the cross-region approval rule (H3).
 //!
-//! A region that is silent may only be cut off, and serve its own clients well. A fence would stop its
-//! primary when the line heals. So nothing is fenced until people have approved, or the policy allows the
-//! loss.
+//! An unreachable region may only be cut off by a network partition, and may still be serving its
+//! own clients. An open fence would stop that healthy primary as soon as the partition healed. The
+//! Raft leader therefore fences nothing until approvers agree, or until the primary must have
+//! stopped and the policy allows the data loss.
 
 use std::cmp::Reverse;
 
@@ -18,13 +20,16 @@ use crate::state::role::announcement;
 use crate::state::role::row::{Approval, Fence, RoleOperation};
 use crate::time::Micros;
 
-/// People are asked only after three renewals in a row are missing: the next one would withdraw the question.
+/// How long the primary must go without renewing its lease before approval is requested: three
+/// missed renewals. An earlier request would probably be withdrawn by the next renewal.
 const MISSED_RENEWALS_TIMEOUT: Micros = Micros::from_ms(1_500);
-/// A question stays with its candidate through a silence of this length, because a new one needs new answers.
+/// How long the candidate of an approval request may be unreachable before another one is chosen.
+/// The leader waits because a new request discards the votes already cast.
 pub(super) const CANDIDATE_UNREACHABLE_TIMEOUT: Micros = Micros::from_ms(5_000);
 
 impl<'l> ReconcilePass<'l> {
-    /// Announces a failover, if only people can let the role go where instances are left.
+    /// Proposes to announce a failover to another region, if the primary has stopped renewing its
+    /// lease and the remaining candidates need an approval.
     pub(super) fn announce_cross_region_failover(
         &self,
         finding: &PrimaryDiagnosis,
@@ -47,8 +52,8 @@ impl<'l> ReconcilePass<'l> {
         ))
     }
 
-    /// The next step of a failover that has no fence yet. `None`: there is none, or an ordinary failover is
-    /// to take its place.
+    /// Returns the next step of a failover that is announced but has not begun fencing. Returns
+    /// `None` if there is no such failover, or if an ordinary failover should replace it.
     pub(super) fn advance_announced_failover(
         &mut self,
         finding: &PrimaryDiagnosis,
@@ -66,7 +71,8 @@ impl<'l> ReconcilePass<'l> {
             return Some(self.await_approval_to_stop(id, asked, finding));
         }
         let is_gone = finding.verdict.calls_for_failover();
-        // Only a renewal ends a denial: a verdict can change for one look.
+        // Keep a denied request until the primary renews its lease. The diagnosis can change for a
+        // single pass, and that must not erase the denial.
         let is_needless = row.is_automatic()
             && !is_gone
             && finding.verdict != PrimaryVerdict::NotEnoughObservers
@@ -107,8 +113,11 @@ impl<'l> ReconcilePass<'l> {
         Some(self.seek_cross_region_approval(id, row, finding))
     }
 
-    /// Whether only instances of other regions have missed the primary so far. Standbys that died with it
-    /// still look heard for a moment, and must not be the reason for a fence.
+    /// Returns true if the primary's whole region may be down: some instances there still appear
+    /// reachable, but none of them has reported losing the primary.
+    ///
+    /// Standbys that failed together with the primary appear reachable for a moment longer. The
+    /// leader must not start fencing in the belief that one of them can take over.
     pub(super) fn may_primary_region_be_down(&self, finding: &PrimaryDiagnosis) -> bool {
         let Some(holder) = self.role.holder.as_ref().filter(|_| finding.verdict.is_host_silent())
         else {
@@ -131,7 +140,8 @@ impl<'l> ReconcilePass<'l> {
         near.map(|name| misses.contains(&name.as_str())).max() == Some(false)
     }
 
-    /// The recruit that people are asked about, if all instances in scope went after the fence had opened.
+    /// Returns the detached standby in another region to request approval for, if all candidates
+    /// within the failover scope were lost after fencing began.
     pub(super) fn remaining_remote_candidate(&self, fence: &Fence) -> Option<&'l InstanceName> {
         if fence.kind.is_planned()
             || !self.ranked_candidates(fence.kind.requested_candidate()).is_empty()
@@ -150,6 +160,8 @@ impl<'l> ReconcilePass<'l> {
             .map(|one| &one.name)
     }
 
+    /// Returns the next step of an announced cross-region failover: request approval, wait for it,
+    /// abort, or start fencing because the policy allows the loss.
     fn seek_cross_region_approval(
         &mut self,
         id: Revision,
@@ -168,7 +180,9 @@ impl<'l> ReconcilePass<'l> {
         let (Some(next), Some(case)) = (self.cross_region_candidate(id, row), self.evidence(None))
         else {
             let why = format!("{what}; no standby that could be promoted is reachable");
-            // No renewal withdraws what was never asked, so it would fence a primary that returns much later.
+            // Abort the failover if it has no approval request and its candidate stays unreachable.
+            // A renewal might not withdraw it, so it could otherwise fence a primary that returns
+            // much later.
             let away =
                 self.memory.candidate_unavailable_since.map(|since| self.view.now.since(since));
             let is_over = asked.is_none() && away >= Some(CANDIDATE_UNREACHABLE_TIMEOUT);
@@ -220,6 +234,7 @@ impl<'l> ReconcilePass<'l> {
         )
     }
 
+    /// Proposes to abort the operation or fence with the given id.
     pub(super) fn propose_abort(&self, fence: Revision, reason: Reason) -> ReconcileAction {
         ReconcileAction::Do(
             StateCommand::Role(
@@ -240,7 +255,9 @@ impl<'l> ReconcilePass<'l> {
         self.time_since_renewal().is_some_and(|time| time < MISSED_RENEWALS_TIMEOUT)
     }
 
-    /// Whether the primary is not heard, and no instance can follow it without people or inside its region.
+    /// Returns true if a failover would need a cross-region approval. That is so if the policy
+    /// allows approval requests, the primary is unreachable, and no candidate is either in the
+    /// primary's region or promotable on proofs alone.
     fn needs_cross_region_approval(&self) -> bool {
         let Some(holder) = self.role.holder.as_ref().filter(|it| !self.is_reachable(it)) else {
             return false;
@@ -252,8 +269,12 @@ impl<'l> ReconcilePass<'l> {
         self.can_request_early_approval() && !self.spec.instances.iter().any(follows)
     }
 
-    /// The instance that people are asked about. It changes only when it is gone or H10 replaces it, and
-    /// stays in the region that a person has chosen.
+    /// Returns the candidate for the cross-region approval request, or `None` while none is
+    /// available.
+    ///
+    /// The candidate changes only if it stays unreachable, or if the superseded approval request
+    /// rule (H10) finds one with more data. If an operator chose a region, the candidate stays
+    /// within that region.
     fn cross_region_candidate(
         &mut self,
         id: Revision,
@@ -264,7 +285,8 @@ impl<'l> ReconcilePass<'l> {
             .as_ref()
             .map(|asked| &asked.candidate)
             .or(row.kind.requested_candidate())?;
-        // The node that took a request for a region knew no WAL positions, so its choice is provisional.
+        // The coordinator that accepted a request for a region did not know the WAL positions, so
+        // its choice of instance was provisional.
         let region = self.view.state.extras().get(self.name).and_then(|it| it.target_region_of(id));
         if let Some(region) = region.filter(|_| row.approval.is_none())
             && let Some(best) = self.best_remote_candidate(|one| one.locality.region == *region)
@@ -286,8 +308,12 @@ impl<'l> ReconcilePass<'l> {
         best.map(|one| one.name.clone())
     }
 
-    /// H10: an instance with more data than `was`, which cannot fetch that data behind a driver. Standbys
-    /// that still stream overtake each other, so they are compared only under the fence.
+    /// Returns a candidate with more data than `was`, under the superseded approval request rule
+    /// (H10).
+    ///
+    /// This applies only to driver-managed databases, where `was` cannot fetch the missing data.
+    /// Standbys that are still streaming keep overtaking each other, so they are compared only
+    /// after fencing has begun.
     fn better_remote_candidate(
         &self,
         was: &InstanceName,
@@ -307,6 +333,8 @@ impl<'l> ReconcilePass<'l> {
         best.map(|one| &one.name)
     }
 
+    /// Returns the best reachable, promotable standby that passes the filter. It prefers areas that
+    /// are not evacuated, then the policy's order of regions, then the most replayed WAL.
     fn best_remote_candidate(
         &self,
         is_eligible: impl Fn(&InstanceSpec) -> bool,
@@ -318,7 +346,8 @@ impl<'l> ReconcilePass<'l> {
                 && self.is_reachable(&one.name)
                 && self.has_writable_disk(&one.name)
         };
-        // H8: before the fence, only a witness of the hard RPO has a known bound for its loss.
+        // Prefer the standbys that witness the hard RPO. Before fencing, only they have a known
+        // maximum data loss, under the recovery point bound (H8).
         let witnesses =
             self.evidence(None).and_then(|case| case.hard_rpo()).map(|(_, names)| names);
         let is_witness = |name: &InstanceName| witnesses.is_some_and(|names| names.contains(name));
@@ -341,8 +370,9 @@ impl<'l> ReconcilePass<'l> {
         })
     }
 
-    /// The furthest replay among `others` whose WAL `witness` has too, although its own replay may be slower.
-    /// A standby that streams from the witness is among them even if the witness's report is older.
+    /// Returns the highest replay position among `others` whose WAL `witness` has also received.
+    /// This keeps a witness that only replays slowly from ranking behind them. A standby that
+    /// streams from the witness always counts, even if the witness's own report is older.
     fn max_replay_covered_by<'n>(
         &self,
         witness: &InstanceName,
@@ -360,8 +390,9 @@ impl<'l> ReconcilePass<'l> {
         covered.max()
     }
 
-    /// How far a standby has replayed. What it has only received can end inside a record, so its receipt
-    /// could name less than that.
+    /// Returns the WAL position up to which a standby has replayed. The received position is not
+    /// used because it can end inside a record, so the standby's fence acknowledgement could later
+    /// report less.
     pub(super) fn replayed_position(&self, name: &InstanceName) -> Option<Position> {
         let seen = &self.view.facts.latest_report(self.name, name)?.observation;
         seen.position

@@ -1,5 +1,9 @@
-//! What the leader does about a cutover: it gives one up whose agent is lost, and it grants the role when
-//! not all instances come back from their swap.
+//! The Raft leader's decisions during a cutover: a restore, major upgrade or rollback that replaces
+//! the data of all instances.
+//!
+//! Before the instances swap their data directories, the leader aborts the cutover if an agent that
+//! it needs stops reporting. The swap itself cannot be undone. If some instances do not finish it
+//! in time, the leader makes one that has finished the primary, and the others follow later.
 
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{ApprovalCommand, StateCommand};
@@ -10,13 +14,16 @@ use crate::state::cutover::CutoverChange;
 use crate::state::cutover::row::CutoverRow;
 use crate::time::Micros;
 
-/// Clients wait for an agent that is silent, so the leader does not wait long for it.
+/// How long a cutover waits for an unresponsive agent once the primary has been stopped. It is
+/// short because clients cannot write meanwhile.
 const AGENT_TIMEOUT_WHILE_STOPPED: Micros = Micros::from_ms(5_000);
-/// Before the stop, hours of copying are at stake, and no client waits.
+/// How long a cutover waits for an unresponsive agent while the primary still serves clients. It is
+/// long because an abort can waste hours of copying.
 const AGENT_TIMEOUT_WHILE_SERVING: Micros = Micros::from_ms(30_000);
 
 impl ReconcilePass<'_> {
-    /// `None`: the leader treats the service as always.
+    /// Returns the next action for the service's open cutover. Returns `None` if normal failover
+    /// handling applies, because no cutover is open or it has not stopped the primary yet.
     pub(super) fn cutover_action(&mut self) -> Option<ReconcileAction> {
         let row = self.view.state.cutovers().get(self.name).filter(|row| row.is_open())?;
         let now = self.view.now;
@@ -79,12 +86,15 @@ impl ReconcilePass<'_> {
         if !row.stops_writes() {
             return None;
         }
-        // The stop is planned. If the cutover is given up, the primary gets the whole time of a restart.
+        // The cutover stops the servers on purpose, so reset the failure timers. If the cutover is
+        // aborted, the primary then gets the full `restart_grace_ms` to start again.
         (self.memory.stopped_since, self.memory.in_transition_since) = (None, None);
         self.memory.absent_sync_standbys.clear();
         Some(ReconcileAction::Wait(waits))
     }
 
+    /// Chooses the new primary among the reporting instances that have swapped their data. Prefers
+    /// the instance that built the new copy, then the highest priority.
     fn primary_after_swap(&self, row: &CutoverRow) -> Option<InstanceName> {
         let able = self.spec.instances.iter().filter(|one| {
             let fact = self.view.facts.latest_report(self.name, &one.name);

@@ -1,5 +1,8 @@
-//! The switchover by which a drill loses an area (protocol.md V4). The role goes to the drill's candidate
-//! with each commit, or back to the old primary.
+//! Completes the switchover with which a drill simulates the loss of a zone or region.
+//!
+//! Under the lossless drill rule (V4), a drill must not lose a commit. Its candidate is promoted
+//! only if it has all of the old primary's WAL, even where the loss bound would allow less.
+//! Otherwise the old primary becomes primary again.
 
 use super::fence::{REINSTATE_AFTER, promotion_proofs};
 use super::{ReconcileAction, ReconcilePass};
@@ -8,8 +11,10 @@ use crate::state::role::row::Fence;
 use crate::time::Micros;
 
 impl ReconcilePass<'_> {
-    /// The next step after the resignation. `None`: this is no drill's switchover, or the drill has stopped
-    /// and the old primary is gone. The role then goes where any switchover would take it.
+    /// Returns the next action of a drill's switchover after the old primary has shut down cleanly.
+    ///
+    /// Returns `None` if this is not a drill's switchover, or if the drill has stopped and the old
+    /// primary cannot take the role back. The operation then continues as an ordinary switchover.
     pub(super) fn drill_switchover_action(
         &self,
         fence: &Fence,

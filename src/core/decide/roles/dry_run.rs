@@ -1,4 +1,7 @@
-//! The leader's look at one service, for callers that only want to know what it would do.
+//! Runs the Raft leader's decision logic for one service without proposing anything.
+//!
+//! Callers such as the failure forecast use this to learn what the leader would do. Because they
+//! run the real logic, their predictions cannot drift from its behaviour.
 
 use std::cell::OnceCell;
 
@@ -7,11 +10,14 @@ use crate::decide::Decision;
 use crate::id::{InstanceName, ServiceName};
 use crate::reason::Reason;
 
-/// A leader that has all facts from its first look on.
+/// A simulated Raft leader that shows what would be decided for one service. Unlike a newly elected
+/// leader, it does not first wait to collect the agents' reports.
 pub(in crate::decide) struct SimulatedLeader {
     memory: ServiceMemory,
+    /// Timeout of the fence hook in milliseconds, or `None` if no hook is configured.
     hook_timeout_ms: Option<u64>,
-    /// Empty: the facts of other services are not played, and a silent zone changes only a verdict's name.
+    /// The unreachable zones. Always empty, because the reports of other services are not
+    /// simulated, and an unreachable zone changes only the name of a verdict.
     unreachable_zones: OnceCell<zone_outage::ZoneReachability>,
 }
 
@@ -24,7 +30,7 @@ impl SimulatedLeader {
         }
     }
 
-    /// What it would propose now.
+    /// Runs one reconcile pass for the service, and returns what the Raft leader would propose now.
     pub fn reconcile(&mut self, view: &LeaderView<'_>, name: &ServiceName) -> Decision {
         let mut decision = Decision::default();
         if let Some((pass, seen)) = self.prepare_pass(view, name) {
@@ -33,7 +39,8 @@ impl SimulatedLeader {
         decision
     }
 
-    /// Whether the disk of an instance would let it be primary.
+    /// Returns true unless instance `one` has recently reported a full or stalled disk, which would
+    /// make it unfit to be primary.
     pub fn has_writable_disk(
         &mut self,
         view: &LeaderView<'_>,
@@ -43,6 +50,7 @@ impl SimulatedLeader {
         self.prepare_pass(view, name).is_none_or(|(pass, _)| pass.has_writable_disk(one))
     }
 
+    /// Sets up a reconcile pass for the service, or returns `None` if the service does not exist.
     fn prepare_pass<'l>(
         &'l mut self,
         view: &'l LeaderView<'l>,
@@ -64,7 +72,8 @@ impl SimulatedLeader {
     }
 }
 
-/// Why flap control would hold a failover of this service back now.
+/// Returns the reason why flap control would delay an automatic failover of this service now, or
+/// `None` if it would not.
 pub(in crate::decide) fn flap_control_reason(
     view: &LeaderView<'_>,
     name: &ServiceName,

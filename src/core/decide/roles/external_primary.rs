@@ -1,4 +1,11 @@
-//! The leader's part in a takeover from an outside primary (protocol.md O3, O4).
+//! The Raft leader's decisions for a service that replicates from an external primary (the source),
+//! which Regent does not manage.
+//!
+//! When an operator starts a takeover, Regent cannot fence the source. Under the external primary
+//! probe rule (O3), every reporting agent must instead probe the source's hosts after the command
+//! and find none that might accept writes. The leader then picks the standby with the most WAL,
+//! determines whether it has every commit under the clean source shutdown rule (O4), and promotes
+//! it once the takeover is approved.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,27 +23,36 @@ use crate::role::outside::{SourceFinalState, SourceReport, TakeoverStep};
 use crate::spec::InstanceSpec;
 use crate::time::Micros;
 
-/// An older probe says nothing. A probe takes at most 1.5 s, and the next one follows within a second.
+/// Maximum age, in milliseconds, of a probe of the external primary that a takeover relies on. A
+/// probe takes at most 1.5 s, and the next one starts within a second.
 const MAX_PROBE_AGE_MS: u64 = 4_000;
-/// A host that shuts down refuses logins meanwhile. A takeover waits so long for a clear answer.
+/// How long a takeover waits for conclusive probe results before it is refused. A server that is
+/// shutting down refuses logins, so its state is unclear for a while.
 const INCONCLUSIVE_PROBE_TIMEOUT: Micros = Micros::from_ms(60_000);
-/// A candidate with all WAL waits so long for one with a higher priority.
+/// How long a candidate that has all of the source's WAL waits for standbys that are still
+/// replaying, because one of them may have a higher priority.
 const OTHER_CANDIDATES_WAIT: Micros = Micros::from_ms(300);
 
+/// An instance, its agent's latest observation, and the part of that observation that describes the
+/// external primary.
 type InstanceSourceReport<'a> = (&'a InstanceSpec, &'a Observation, &'a SourceReport);
 
-/// Why the end of the source is not known.
+/// A reason why a takeover cannot yet establish that the external primary has stopped and where its
+/// WAL ends.
 enum TakeoverObstacle {
-    /// The takeover is refused at once.
+    /// A problem for which the takeover is refused immediately, such as a source host that accepts
+    /// writes.
     Final(Reason),
-    /// The takeover is refused if this lasts.
+    /// A problem that may be temporary. The takeover waits, and is refused if the problem is
+    /// present `INCONCLUSIVE_PROBE_TIMEOUT` after it began.
     Passing(Reason),
-    /// The takeover waits for this.
+    /// Work in progress, such as WAL replay, for which the takeover waits without a time limit.
     Work(String),
 }
 
 impl<'a> ReconcilePass<'a> {
-    /// `None`: the service follows no outside primary.
+    /// Returns the next action for a service that follows an external primary. Returns `None` if
+    /// the service follows none, or if one of its instances has already been primary under Regent.
     pub(super) fn external_primary_action(&mut self) -> Option<ReconcileAction> {
         let row = self.view.state.external_primary(self.name)?;
         if self.spec.instances.iter().any(|it| self.role.has_primary_data(&it.name)) {
@@ -84,7 +100,9 @@ impl<'a> ReconcilePass<'a> {
         Some(ReconcileAction::Do(step(TakeoverStep::Conclude(id, end)), text))
     }
 
-    /// Notes the copies that have done the open work, and stream again.
+    /// Advances the open maintenance operation while the service follows an external primary. A
+    /// standby is marked done when it reports the operation finished and, except after a reload,
+    /// streams again.
     fn advance_standby_maintenance(&self) -> ReconcileAction {
         let Some(work) =
             self.view.state.maintenance().get(self.name).and_then(|row| row.running_task())
@@ -114,7 +132,9 @@ impl<'a> ReconcilePass<'a> {
         )
     }
 
-    /// The reports of the agents that follow the source, if each has probed it for this takeover.
+    /// Returns the recent reports of the agents that follow the external primary. Fails unless each
+    /// of them has recently probed the source for takeover `id`, and found no host that might
+    /// accept writes.
     fn checked_source_reports(
         &self,
         id: Revision,
@@ -149,6 +169,8 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
+    /// Chooses the standby to promote in takeover `id`, and collects the evidence on whether it has
+    /// all of the source's WAL. `lasts` is how long this Raft leader has known of the takeover.
     fn assess_source_end(
         &self,
         id: Revision,
@@ -188,7 +210,8 @@ impl<'a> ReconcilePass<'a> {
         let known = heard
             .iter()
             .flat_map(|(_, seen, it)| [it.furthest_position, it.final_position.or(seen.position)]);
-        // One agent that has observed the source without a gap is enough for all copies with the same end.
+        // If one agent has watched the source stay down without interruption, that evidence applies
+        // to every standby whose WAL ends at the same position.
         let stayed_down = copies().any(|(.., it)| {
             it.stayed_down
                 && it

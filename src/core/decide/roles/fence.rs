@@ -1,4 +1,15 @@
-//! An open fence: from receipts to the grant, or to the way back (protocol.md D).
+//! Drives a failover or switchover from the moment Regent starts to fence the old primary until a
+//! primary is chosen.
+//!
+//! While a fence is open, each instance sends a fence acknowledgement: a durable statement that it
+//! has stopped, or has detached from the old primary. In a switchover, the old primary first shuts
+//! down cleanly, and only then do the standbys detach. The Raft leader proposes a grant (the log
+//! entry that makes a candidate the primary) once it can prove that the old primary is fenced and
+//! that the candidate has the required data. If a proof is missing, the leader tries to obtain it,
+//! requests approval, or makes the old primary the primary again.
+//!
+//! This module only chooses what to propose and when. The state machine checks the proofs again
+//! when it applies the grant, as the proven promotion rule (S6) requires.
 
 use super::candidates::PromotionCandidate;
 use super::verdict::{self, PrimaryVerdict};
@@ -15,26 +26,34 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
 
-/// A primary that has not resigned after this long is left as it is: its checkpoint takes longer
-/// than people wait for, or it does not obey.
+/// A switchover is aborted if the old primary has not shut down cleanly within this time. Either
+/// its checkpoint is taking longer than operators would wait, or its agent is not following the
+/// instruction.
 const CLEAN_SHUTDOWN_TIMEOUT: Micros = Micros::from_ms(20_000);
-/// Stragglers are waited for this long when the candidate that was asked for, or a better one, may
-/// be among them.
+/// How long a promotion waits for the fence acknowledgements of slower standbys, because one of
+/// them may be a better candidate.
 const SLOW_STANDBY_WAIT: Micros = Micros::from_ms(150);
-/// The same when the candidate would have too few standbys without them. Its first commit would then wait
-/// for the old primary's return, or for a change of the set, and each takes longer than this.
+/// How long a promotion waits for slower standbys when it has a strong reason to, above all when
+/// the candidate would have too few synchronous standbys without them. The new primary's first
+/// commit would otherwise wait for the old primary to return or for the set of synchronous standbys
+/// to change, and both take longer than this.
 const NEEDED_STANDBY_WAIT: Micros = Micros::from_ms(1_000);
-/// In a failover no instance takes writes while the candidate that people wish for is waited for.
+/// How long a failover waits for the candidate that an operator requested before it considers
+/// another one. It is short because no instance accepts writes meanwhile.
 const REQUESTED_CANDIDATE_WAIT: Micros = Micros::from_ms(3_000);
-/// A fence under which nothing can be granted for this long goes back to the old primary, if that
-/// has stopped and can come back: a service without a primary is of no use (S13).
+/// If no standby can be promoted for this long, the old primary becomes primary again, provided
+/// that it has stopped and can restart. This keeps the service from staying without a primary, as
+/// the operation liveness rule (S13) requires.
 pub(super) const REINSTATE_AFTER: Micros = Micros::from_ms(5_000);
-/// The same while a standby restarts for a switchover.
+/// How long a switchover waits for a standby that must restart in order to detach, before the old
+/// primary is made primary again.
 const STANDBY_RESTART_WAIT: Micros = Micros::from_ms(12_000);
-/// Why people are asked about a candidate that has both proofs.
+/// The reason shown when a candidate that is safe to promote still needs approval, because it is
+/// outside the scope allowed for automatic failovers.
 pub(super) const OUT_OF_SCOPE: Reason = reason!(outside_failover_scope);
 
 impl ReconcilePass<'_> {
+    /// Returns the next action of the failover or switchover whose fence is open.
     pub(super) fn fence_action(&mut self) -> ReconcileAction {
         let Some(fence) = self.role.fence.as_ref() else { return ReconcileAction::Fine };
         if self.memory.fence_since.is_none_or(|(of, _)| of != fence.fence) {
@@ -54,7 +73,9 @@ impl ReconcilePass<'_> {
             .unwrap_or_else(|| self.choose_next_primary(fence, since))
     }
 
-    /// A switchover before its Cut.
+    /// Returns the next action of a switchover whose standbys are still attached to the old
+    /// primary. Detaches them once the primary has shut down cleanly, turns the switchover into a
+    /// failover if it never will, and aborts on timeout.
     fn await_clean_shutdown(&self, fence: &Fence, since: Micros) -> ReconcileAction {
         let service = self.name.clone();
         let holder = self.role.holder.as_ref();
@@ -89,8 +110,11 @@ impl ReconcilePass<'_> {
         ReconcileAction::Wait("waiting for the old primary to shut down cleanly".to_owned())
     }
 
-    /// Why a primary that was asked to resign never will. One that has ended, by a crash on its way
-    /// or by its lease, cannot be given back what it had either (`CloseFence` is refused).
+    /// Returns the reason why the old primary of a switchover will never complete a clean shutdown,
+    /// or `None` if it still may.
+    ///
+    /// If the primary has crashed or its lease has expired, the switchover cannot simply be aborted
+    /// either, because the state machine refuses `CloseFence`.
     fn clean_shutdown_failure(
         &self,
         proof: Option<FenceAckKind>,
@@ -109,13 +133,20 @@ impl ReconcilePass<'_> {
         gone.then_some((found.verdict, found.reason))
     }
 
+    /// Returns the next action once the standbys have been instructed to detach, in a failover or a
+    /// switchover.
+    ///
+    /// Tries, in order: to promote a candidate (after it has fetched any missing WAL), to obtain
+    /// proof that the old primary is fenced, to request approval, to make the old primary the
+    /// primary again, and to recover from quarantined data.
     fn choose_next_primary(&self, fence: &Fence, since: Micros) -> ReconcileAction {
         let remote_candidate = self.remaining_remote_candidate(fence);
         let asked = remote_candidate
             .or_else(|| self.substitute_target(fence))
             .or(fence.kind.requested_candidate());
         let mut candidates = self.ranked_candidates(asked);
-        // A recruit that has gone since must not stand in the way of the last copy.
+        // When an operator's failover accepts quarantined data, ignore candidates that have stopped
+        // reporting. Otherwise a lost standby would block recovery from the last remaining copy.
         candidates
             .retain(|it| !self.role.admits_quarantined() || self.has_fresh_report(&it.spec.name));
         let mut why_not = Vec::new();
@@ -125,7 +156,8 @@ impl ReconcilePass<'_> {
                     "waiting for the positions of the other standbys".to_owned(),
                 );
             }
-            // The others are behind the first, or would do without it.
+            // Only the preferred candidate fetches missing WAL. The others are fallbacks, and are
+            // considered with the WAL that they already have.
             let may_fetch = at == 0 && self.engine() == EngineKind::Postgres;
             if let Some(fetch) = self.fetch_missing_wal(fence, candidate).filter(|_| may_fetch) {
                 return fetch;
@@ -145,7 +177,7 @@ impl ReconcilePass<'_> {
         if let Some(step) = self.obtain_fencing_proof(fence, best, since) {
             return step;
         }
-        // People are asked only when no grant is possible without them.
+        // Approval is requested only when no candidate can be promoted without it.
         if let Some(subject) = subject {
             match self.seek_approval(fence, &candidates[subject].spec.name) {
                 Ok(verdict) => return verdict,
@@ -170,8 +202,11 @@ impl ReconcilePass<'_> {
         ReconcileAction::Wait(format!("no standby can be promoted yet: {}", why_not.join("; ")))
     }
 
-    /// Whether a recruit that is on its way may be preferred to this one, or is to be in its set:
-    /// without it the first commit of the next primary could wait for the old one to come back.
+    /// Returns true if the promotion of `candidate` should wait briefly for standbys that are still
+    /// detaching or replaying WAL.
+    ///
+    /// Such a standby may be a better candidate. It may also be needed as a synchronous standby,
+    /// without which the new primary's first commit could block until the old primary returns.
     fn should_await_other_standbys(
         &self,
         fence: &Fence,
@@ -191,11 +226,13 @@ impl ReconcilePass<'_> {
         });
         let patience = match (is_asked, fence.kind.is_planned()) {
             (true, _) if self.awaits_sync_standbys(fence, name) => NEEDED_STANDBY_WAIT,
-            // A sound instance is worth the same wait.
+            // This candidate is impaired or unfit, so a healthy alternative is worth the longer
+            // wait too.
             (true, _) if self.would_reject_clients(name) || self.is_unfit_host(name) => {
                 NEEDED_STANDBY_WAIT
             }
-            // This candidate may have restarted, and cannot fetch.
+            // A driver-managed candidate may have lost data in a restart, and cannot fetch it from
+            // another standby.
             (true, _) if self.engine() == EngineKind::Driver => NEEDED_STANDBY_WAIT,
             (true, _) => SLOW_STANDBY_WAIT,
             (false, true) => CLEAN_SHUTDOWN_TIMEOUT,
@@ -204,7 +241,9 @@ impl ReconcilePass<'_> {
         !all_here && since < patience
     }
 
-    /// Whether fewer standbys have given a receipt than the commits of `candidate` wait for.
+    /// Returns true if, in quorum mode, fewer standbys have acknowledged the fence than the commits
+    /// of `candidate` would need, and a missing standby still reports and so may yet acknowledge
+    /// it.
     pub(super) fn awaits_sync_standbys(&self, fence: &Fence, candidate: &InstanceName) -> bool {
         let policy = &self.spec.policy;
         let (_, least) = self.spec.required_acks(policy, candidate, &Default::default());
@@ -219,8 +258,11 @@ impl ReconcilePass<'_> {
             && missing.iter().any(|one| self.has_fresh_report(&one.name))
     }
 
-    /// The instances whose receipts can change the grant. No recruit holds more than the end of a Resign. A
-    /// candidate of a switchover that holds it waits only for its own standbys and for its rivals.
+    /// Returns the instances whose fence acknowledgements could still affect the promotion.
+    ///
+    /// No standby can have WAL beyond the end of the old primary's clean shutdown. A switchover
+    /// candidate that has reached that LSN therefore waits only for its own future standbys and, if
+    /// no target was requested, for the other possible candidates.
     fn instances_to_await(
         &self,
         fence: &Fence,
@@ -238,7 +280,7 @@ impl ReconcilePass<'_> {
                 || self.spec.sync_candidates(name).any(|peer| peer.name == one.name)
                 || asked.is_none() && self.could_take_over(one)
         };
-        // A delayed standby does not replay, so it never becomes a recruit.
+        // A delayed standby does not replay all its WAL, so it never becomes ready for promotion.
         let replays = |one: &&InstanceSpec| {
             self.view
                 .facts
@@ -248,12 +290,14 @@ impl ReconcilePass<'_> {
         self.spec.instances.iter().filter(matters).filter(replays).collect()
     }
 
+    /// Returns true if the instance's agent has reported recently.
     pub(super) fn has_fresh_report(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
         fact.is_some_and(|fact| verdict::is_fresh(fact, self.view.now))
     }
 
-    /// A grant to `candidate`, or why it cannot be.
+    /// Returns the proposal that makes `candidate` the primary without using an approval in place
+    /// of a proof, or the reason why that is not allowed.
     pub(super) fn try_grant(
         &self,
         fence: &Fence,
@@ -277,11 +321,16 @@ impl ReconcilePass<'_> {
         })
     }
 
+    /// Returns the approval request of the fence's operation, whether it is pending, granted or
+    /// denied.
     pub(super) fn approval_request(&self, fence: &Fence) -> Option<&Approval> {
         let operation = self.view.state.operations().get(&(self.name.clone(), fence.operation));
         operation.and_then(|operation| operation.approval.as_ref())
     }
 
+    /// Builds the proposal that makes `candidate` the primary. The loss is recorded as unknown if
+    /// the proof relies on the synchronous standbys although the old primary reported commits that
+    /// did not wait for them.
     pub(super) fn propose_grant(
         &self,
         fence: &Fence,
@@ -310,8 +359,8 @@ impl ReconcilePass<'_> {
         ReconcileAction::Do(command, text)
     }
 
-    /// Whether a switchover waits for a standby that must restart to detach, because it cannot reload its
-    /// configuration.
+    /// Returns true if this is a switchover and a standby must restart in order to detach, because
+    /// it cannot reload its invalid configuration.
     fn awaits_standby_restart(&self, fence: &Fence) -> bool {
         let is_deaf = |name: &InstanceName| {
             let fact = self
@@ -326,8 +375,11 @@ impl ReconcilePass<'_> {
         fence.kind.is_planned() && standbys.any(is_deaf)
     }
 
-    /// Back to the old primary: it has stopped, and holds everything. `alone`: people can be asked about
-    /// no other instance.
+    /// Returns the action that makes the old primary the primary again, or `None` if that is not
+    /// possible yet. The old primary must have stopped and must still have every commit.
+    ///
+    /// `alone` means that there is no other candidate. Only then is approval requested if the proof
+    /// of fencing is missing.
     pub(super) fn reinstate_old_primary(
         &self,
         fence: &Fence,
@@ -354,9 +406,13 @@ impl ReconcilePass<'_> {
         Some(self.propose_grant(fence, holder, loss, None, text))
     }
 
-    /// Whether the old primary stays down for the approval request of an operator's failover. It does if it
-    /// could not open again for lack of standbys, while the requested candidate could. That candidate must
-    /// have all WAL of the old primary, so the way back would save no commit (H4).
+    /// Returns true if the old primary should stay stopped while an operator's failover has an
+    /// approval request that was not denied.
+    ///
+    /// This is the exception to the returning primary precedence rule (H4). It applies if the old
+    /// primary would have too few synchronous standbys to accept clients, while the requested
+    /// candidate would have enough. The candidate must also have all of the old primary's WAL, so
+    /// that restarting the old primary would save no commit.
     fn yields_to_request(&self, fence: &Fence, holder: &InstanceName) -> bool {
         let policy = &self.spec.policy;
         let Some(asked) = self.approval_request(fence).filter(|asked| !asked.is_denied()) else {
@@ -377,10 +433,15 @@ impl ReconcilePass<'_> {
             && end(&asked.candidate).zip(end(holder)).is_some_and(|(own, old)| own.covers(&old))
     }
 
+    /// Returns the evidence in the Raft log from which the proofs for a promotion are computed, or
+    /// `None` if the service no longer exists. `approval` identifies an approval that may replace a
+    /// missing proof.
     pub(super) fn evidence(&self, approval: Option<Revision>) -> Option<FailoverEvidence<'_>> {
         FailoverEvidence::of(self.view.state, self.name, approval)
     }
 
+    /// Explains why there is no candidate: some instances have not acknowledged the fence, or no
+    /// promotable standby has replayed its WAL.
     fn no_candidate_reason(&self, fence: &Fence) -> Reason {
         let missing: Vec<_> = self
             .spec
@@ -396,7 +457,8 @@ impl ReconcilePass<'_> {
     }
 }
 
-/// Both proofs, or what they lack.
+/// Returns the two proofs that a promotion needs: that the old primary is fenced, and that
+/// `candidate` has the required data. The error explains each missing proof.
 pub(super) fn promotion_proofs(
     case: &FailoverEvidence<'_>,
     candidate: &InstanceName,

@@ -1,7 +1,12 @@
-//! Proofs of the old primary's end that the leader brings about: it waits for the hold to lapse
-//! (protocol.md K6), or has a hook switch the host off (D14).
+//! Obtains proof that the old primary is fenced when the instances' fence acknowledgements are not
+//! enough.
 //!
-//! Receipts go first. Neither is proposed while OUT is proved, and no grant waits for a hook.
+//! The Raft leader has two methods. It can wait until the primary's time limit for running without
+//! the coordinators (failsafe mode) has passed, under the failsafe expiry rule (K6). Or it can run
+//! a fence hook that powers off the primary's host, under the verified fence hook rule (D14).
+//!
+//! Fence acknowledgements are preferred. Neither method is proposed once a proof exists, and a
+//! promotion that has its proofs does not wait for a running hook.
 
 use super::candidates::PromotionCandidate;
 use super::{ReconcileAction, ReconcilePass};
@@ -13,15 +18,19 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Fence;
 use crate::time::Micros;
 
-/// Receipts have this long before a host is switched off without an approval.
+/// How long a failover waits for fence acknowledgements before it powers off the old primary's
+/// host. An approved failover skips this wait.
 const FENCE_HOOK_DELAY: Micros = Micros::from_ms(2_000);
-/// A hook that failed is run again after this long.
+/// Delay before a failed fence hook is run again.
 const HOOK_RETRY_INTERVAL: Micros = Micros::from_ms(10_000);
-/// The node that runs a hook has this long beyond the timeout to record the end.
+/// Extra time beyond the fence hook's timeout, in milliseconds, for the coordinator that runs the
+/// hook to record the result.
 const HOOK_RESULT_GRACE_MS: u64 = 5_000;
 
 impl ReconcilePass<'_> {
-    /// The leader sees a renewal only after it was applied, so counting from here is safe (C2).
+    /// Records when this Raft leader first saw the primary's latest lease renewal. That is always
+    /// after the primary sent it, so a wait counted from this time cannot end too early. See the
+    /// late coordinator expiry rule (C2).
     pub(super) fn track_last_renewal(&mut self) {
         let last = self.view.state.holders().get(self.name).and_then(|row| row.renewal.as_ref());
         let last = last.map(|last| ExpiredSession { session: last.session, seen: last.number });
@@ -30,12 +39,17 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// For how long the primary has not renewed, at least; `None`: no renewal is known.
+    /// Returns a lower bound on the time since the primary last renewed its lease, or `None` if no
+    /// renewal is known.
     pub(super) fn time_since_renewal(&self) -> Option<Micros> {
         self.memory.last_renewal_seen.map(|(_, at)| min_elapsed(self.view.now, at))
     }
 
-    /// The hold limit, if it has passed. A node with a strange clock has no facts, and abstains (C9).
+    /// Returns the primary's failsafe time limit in milliseconds, if that limit and a safety margin
+    /// have passed since its last lease renewal.
+    ///
+    /// Returns `None` on a coordinator whose clock disagrees with the others, under the clock skew
+    /// rule (C9).
     pub(super) fn elapsed_failsafe_limit_ms(&self, case: &FailoverEvidence<'_>) -> Option<u64> {
         let limit_ms = case.failsafe_limit_ms().ok().filter(|_| self.has_collected_reports)?;
         let wait = match leaves_out(Mutant::HoldWaited) {
@@ -49,7 +63,9 @@ impl ReconcilePass<'_> {
         (self.time_since_renewal()? >= wait).then_some(limit_ms)
     }
 
-    /// Says in good times that the hold limit would prove nothing, so that people can mend it.
+    /// Warns if a failover could not rely on `hold_limit_ms`, because an earlier fencer of this
+    /// primary ran without that limit. The warning appears while the service is healthy, so that an
+    /// operator can fix this in time.
     pub(super) fn warn_of_unenforced_limit(&self) -> ReconcileAction {
         let is_limited = self.spec.policy.placement.hold_limit_ms > 0;
         if !is_limited
@@ -66,7 +82,9 @@ impl ReconcilePass<'_> {
         ))
     }
 
-    /// The next step towards a proof that the old primary is out, if one is due.
+    /// Returns the next action toward proving that the old primary is fenced: record that its
+    /// failsafe mode has expired, or run the fence hook. Returns `None` if a proof exists or
+    /// neither action is due.
     pub(super) fn obtain_fencing_proof(
         &self,
         fence: &Fence,
@@ -96,7 +114,8 @@ impl ReconcilePass<'_> {
         let timeout_ms = self
             .fence_hook_timeout_ms
             .filter(|_| self.supports_approval_terms() && self.has_collected_reports)?;
-        // A host is switched off only if that is all that the grant lacks (S13).
+        // Power off the host only if the fencing proof is all that the promotion lacks. Otherwise
+        // the hook could cause a needless outage, against the operation liveness rule (S13).
         let next = &best?.spec.name;
         let is_needed = case.fencing_proof(next).is_err()
             && case.completeness_proof(next, case.max_loss(next)).is_ok()
@@ -117,7 +136,8 @@ impl ReconcilePass<'_> {
         ))
     }
 
-    /// Whether time will prove the end of the primary: by its lapse, or by the end of its hold.
+    /// Returns true if waiting will prove that the old primary has stopped, because its lease or
+    /// its failsafe mode will expire.
     pub(super) fn will_expiry_prove_fencing(&self, case: &FailoverEvidence<'_>) -> bool {
         if case.failsafe_promise().is_some() {
             return case.can_fence_by_lease_expiry() && self.has_available_witness(case);
@@ -127,7 +147,8 @@ impl ReconcilePass<'_> {
             && case.stops_after_ms().is_some()
     }
 
-    /// Ends a call whose node has not recorded an end: that node may be gone.
+    /// Records a fence hook call as failed if its result is overdue, because the coordinator that
+    /// ran it may have died. Returns `None` if no call is overdue.
     pub(super) fn fail_overdue_hook(&mut self) -> Option<ReconcileAction> {
         let call = self.view.state.outs().get(self.name).and_then(|row| row.call.as_ref());
         let seen = call.map(|call| (call.id, call.end.is_some()));

@@ -1,5 +1,9 @@
-//! A recruit that would be the next primary and is behind another one fetches first (protocol.md D,
-//! fetch): the instance that holds most may be one that is never promoted, or is too far away.
+//! Lets the preferred candidate of a failover fetch missing WAL from another detached standby
+//! before its promotion.
+//!
+//! The standby with the most WAL is not always the right one to promote: it may be declared as
+//! never promotable, or be in a distant region. The candidate therefore streams the difference from
+//! that standby. The Raft leader gives up on a fetch that stops making progress.
 
 use super::candidates::PromotionCandidate;
 use super::verdict;
@@ -10,21 +14,29 @@ use crate::role::{DesiredRole, FenceAckKind, Position, Receipt};
 use crate::state::role::row::Fence;
 use crate::time::{ClockReading, Micros};
 
-/// A fetch whose receipt does not rise for this long is given up: the next candidate is tried, or
-/// people are asked. No instance takes writes meanwhile. The comparison (D16) and the stream each need a
-/// login, so the first receipt comes after about 17 round trips. This allows nearly 300 ms for each.
+/// A fetch is abandoned if the candidate's reported WAL position does not advance for this long.
+/// The Raft leader then tries the next candidate or requests approval. No instance accepts writes
+/// meanwhile.
+///
+/// The timeline divergence check (D16) and the stream each need a login, so the first progress
+/// report takes about 17 network round trips. This timeout allows nearly 300 ms for each.
 const FETCH_STALL_TIMEOUT: Micros = Micros::from_ms(5_000);
 
-/// A fetch that is under way: since when its receipt has been as it is.
+/// Progress of a candidate that is fetching missing WAL from another standby, used to detect a
+/// stalled fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct WalFetchProgress {
+    /// Revision of the instruction that started this fetch.
     directive_revision: Revision,
+    /// WAL position in the candidate's latest fence acknowledgement, if it has one.
     position: Option<Position>,
+    /// When the Raft leader first saw this fetch at this position.
     unchanged_since: ClockReading,
 }
 
 impl ReconcilePass<'_> {
-    /// Notes how the fetch of this fence goes.
+    /// Records the progress of the WAL fetch that runs under `fence`, and restarts the stall timer
+    /// whenever the fetch or its position changes.
     pub(super) fn track_fetch_progress(&mut self, fence: &Fence) {
         let fetching = self.role.instances.iter().find_map(|(name, row)| {
             let ours =
@@ -40,8 +52,9 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// What `candidate` still has to fetch from another recruit that lives; `None`: nothing, or it
-    /// has tried for long enough.
+    /// Starts or waits for a fetch of the WAL that `candidate` lacks, from the detached and
+    /// reporting standby that has the most. Returns `None` if there is nothing to fetch or the
+    /// fetch has stalled.
     pub(super) fn fetch_missing_wal(
         &self,
         fence: &Fence,

@@ -1,4 +1,11 @@
-//! The first grant of a service, and of each life of the cluster (protocol.md G).
+//! Chooses the first primary of a new service, and of every service after the coordinators have
+//! been restored or recovered.
+//!
+//! In both cases the Raft log cannot say which instance has the newest data. The Raft leader
+//! therefore waits until the agents of all declared instances have reported, and compares their
+//! data. If the data had a primary that no longer reports, the leader fences that primary instead,
+//! under the missing former primary rule (G1). Otherwise a standby could be promoted while its
+//! former primary still accepts writes.
 
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
@@ -10,12 +17,13 @@ use crate::spec::{EngineKind, OnViolation};
 use crate::state::version::EVIDENCE_LEVEL;
 
 impl ReconcilePass<'_> {
-    /// The first primary: the instance that is out of recovery; else the one that is furthest, and of those
-    /// the highest priority.
+    /// Proposes the first primary, or explains what the choice is waiting for. Prefers the instance
+    /// that is not in recovery, then the one with the most recent data, then the highest priority.
     pub(super) fn choose_first_primary(&mut self) -> ReconcileAction {
         self.remember_writer();
-        // A pause forbids a change of the primary. After a restore of the nodes, the one instance with a
-        // primary's data only keeps its role, and would stop without the grant.
+        // A pause forbids changing the primary. But after a restore of the coordinators, choosing
+        // the only instance that has a primary's data changes nothing, and that instance would stop
+        // if it were not confirmed as primary.
         let leading = self
             .role
             .instances
@@ -45,7 +53,8 @@ impl ReconcilePass<'_> {
         if let Some(action) = self.fence_former_primary() {
             return action;
         }
-        // N15: among servers whose positions are unknown, the last primary in the log is the best guess.
+        // If some replication positions are unknown, the last primary in the Raft log is the best
+        // guess. See the unknown replication position rule (N15).
         let mut granted =
             self.view.state.operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
         let last_primary = granted.next_back().filter(|_| {
@@ -103,6 +112,8 @@ impl ReconcilePass<'_> {
         )
     }
 
+    /// Returns the status message for a service that waits for the agents in `missing`. It warns
+    /// the operator if standbys still stream from a primary whose agent does not report.
     fn missing_agents_message(&self, missing: &[&str]) -> String {
         let text =
             format!("no first primary yet: waiting for the agents of {}", missing.join(", "));
@@ -116,7 +127,9 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// N16: the wait that takes the place of an approval request, if there can be none.
+    /// Returns a wait that tells the operator what to change, if the incomparable servers rule
+    /// (N16) requires an approval that the policy or the feature level does not let Regent request.
+    /// Returns `None` if the choice can proceed.
     fn wait_if_approval_unavailable(&self, why: &Reason) -> Option<ReconcileAction> {
         let remedy = match self.spec.policy.loss_bound.on_violation {
             OnViolation::Accept => return None,
@@ -134,13 +147,17 @@ impl ReconcilePass<'_> {
     }
 }
 
-/// Sorts data by how recent it is.
+/// Returns a sort key that is higher for more recent data. A primary's data sorts highest. Other
+/// data is compared by timeline and LSN if `by_timeline` is set, and otherwise by epoch and
+/// position.
 fn data_recency_key(data: &DataIdentity, by_timeline: bool) -> impl Ord + use<> {
     let on_timeline = data.position.filter(|_| by_timeline).map(|it| (it.timeline, it.end));
     let by_epoch = (!by_timeline).then_some((data.epoch, data.position));
     (data.out_of_recovery, on_timeline, by_epoch)
 }
 
+/// Describes the chosen instance and its data, for the log message that announces the first
+/// primary.
 fn describe_choice(name: &InstanceName, data: Option<&DataIdentity>) -> String {
     match data {
         Some(data) if data.out_of_recovery => {

@@ -1,10 +1,18 @@
-//! Flap control: how often the cluster fails over by itself before it leaves that to people.
+//! Flap control: limits how often Regent fails over automatically before it leaves the decision to
+//! an operator.
 //!
-//! An instance loses the role by itself once within the cooldown, so the role cannot go round among
-//! instances that all fail. A zone has so many incidents within an hour that take primaries from it, and no
-//! more. What begins within a minute is one incident, since a zone that dies takes many primaries at once.
-//! A load that has made one primary stall takes the role from no other one.
-//! Wall time, because it must outlive leaders: nothing of S1 to S7 rests on it.
+//! There are three limits:
+//!
+//! - An instance is failed over automatically at most once per cooldown period. Otherwise the
+//!   primary role could circulate among instances that all keep failing.
+//! - A zone may have only `INCIDENTS_PER_ZONE` incidents per hour that move primaries out of it.
+//!   Failovers that begin within a minute count as one incident, because a zone outage affects many
+//!   primaries at once.
+//! - After a failover caused by a stall, a primary that is merely overloaded is not replaced during
+//!   the cooldown, because the load would follow the role.
+//!
+//! The limits use wall-clock time, because they must survive a change of Raft leader. None of the
+//! safety invariants, from single writer (S1) to bounded data loss (S7), depends on them.
 
 use super::ReconcilePass;
 use super::candidates::primary_spec;
@@ -16,22 +24,26 @@ use crate::role::FenceKind;
 use crate::spec::EngineKind;
 use crate::time::WallMs;
 
-/// Incidents of a zone within [`WINDOW_MS`] that are answered without people.
+/// Maximum number of incidents in one zone, within `ZONE_BUDGET_WINDOW_MS`, that Regent handles by
+/// automatic failover.
 const INCIDENTS_PER_ZONE: usize = 5;
-/// How far the budget of a zone looks back.
+/// Length of the sliding window in which a zone's incidents are counted, in milliseconds.
 const ZONE_BUDGET_WINDOW_MS: u64 = 3_600_000;
-/// What begins within this long of an incident's first failover is part of it.
+/// Failovers that begin within this many milliseconds of an incident's first failover belong to the
+/// same incident.
 const INCIDENT_DURATION_MS: u64 = 60_000;
 
 impl ReconcilePass<'_> {
-    /// Why no failover may begin by itself now. No cooldown: no flap control, and this service's failovers
-    /// count for no zone.
+    /// Returns the reason why flap control forbids an automatic failover now, or `None` if it
+    /// allows one. A `failover_cooldown_ms` of 0 disables flap control, and also excludes this
+    /// service's failovers from the zone limit.
     pub(super) fn flap_control_blocker(&self) -> Option<Reason> {
         if self.spec.policy.failover_cooldown_ms == 0 {
             return None;
         }
-        // A cooldown is an outage where no restart in place can follow: behind a driver (N2), and for a
-        // program whose agent is gone.
+        // Skip the cooldown if the primary cannot be restarted in place, because waiting would only
+        // prolong the outage. That applies to a driver-managed server, under the single-use grant
+        // rule (N2), and to a program whose agent is unreachable.
         let holder = self.role.holder.as_ref().filter(|holder| match self.engine() {
             EngineKind::Postgres => true,
             EngineKind::Exec => self.is_reachable(holder),
@@ -40,8 +52,11 @@ impl ReconcilePass<'_> {
         holder.and_then(|it| self.cooldown_blocker(it)).or_else(|| self.zone_budget_blocker())
     }
 
-    /// An instance that lost the role by itself and failed again soon: the cause has not gone, and the role
-    /// would go round. The failure of another instance is another one, and is answered.
+    /// Returns the reason to delay a failover if `holder` was already failed over automatically
+    /// within the cooldown period.
+    ///
+    /// A second failure so soon suggests that the cause persists, and that the primary role would
+    /// circulate among the instances. Earlier failures of other instances do not count.
     pub(super) fn cooldown_blocker(&self, holder: &InstanceName) -> Option<Reason> {
         let operations = self.view.state.operations_of(self.name);
         let lost = operations.filter(|(id, row)| {
@@ -57,8 +72,11 @@ impl ReconcilePass<'_> {
         Some(reason!(cooldown, wait_ms = wait, holder))
     }
 
-    /// The primary is only overloaded, and the last failover was for a stall too. The load follows the role,
-    /// and each further failover would cost another instance its rewind or its clone.
+    /// Returns the reason to delay a failover if the primary is merely overloaded and a stall
+    /// already caused an automatic failover within the cooldown period.
+    ///
+    /// The load would move to the new primary, and each further failover would force another
+    /// instance to be rewound or cloned.
     pub(super) fn overload_blocker(&self, finding: &PrimaryDiagnosis) -> Option<Reason> {
         let (holder, view) = (self.role.holder.as_ref()?, self.view);
         if finding.verdict != PrimaryVerdict::PrimaryStalled
@@ -82,6 +100,8 @@ impl ReconcilePass<'_> {
         Some(reason!(load_follows_role, wait_ms = wait))
     }
 
+    /// Returns the reason to delay a failover if the primary's zone has used up its hourly limit of
+    /// incidents.
     fn zone_budget_blocker(&self) -> Option<Reason> {
         let home = primary_spec(self.spec, self.role)?;
         let Locality { region, zone, .. } = &home.locality;
@@ -95,7 +115,8 @@ impl ReconcilePass<'_> {
         ))
     }
 
-    /// When failovers began that were not asked for, and that took the primary from this zone.
+    /// Returns the start times of all automatic failovers, of any service, whose old primary was in
+    /// the zone of `home`. Drills and services without flap control are excluded.
     fn zone_failover_times(&self, home: &Locality) -> Vec<WallMs> {
         let state = self.view.state;
         let failovers = state.operations().iter().filter(|(_, operation)| {
@@ -117,7 +138,8 @@ impl ReconcilePass<'_> {
     }
 }
 
-/// How long until one more is allowed, in milliseconds, if it is not allowed now.
+/// Returns the milliseconds until a zone with these past `failovers` may have another one, or
+/// `None` if it may have one now.
 fn zone_budget_wait_ms(mut failovers: Vec<WallMs>, now: WallMs) -> Option<u64> {
     failovers.sort();
     let mut incidents: Vec<u64> = Vec::new();

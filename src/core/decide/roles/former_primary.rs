@@ -1,6 +1,13 @@
-//! The leader's part in replacing a former primary that does not report (protocol.md G1, G2, G4).
+//! Replaces a former primary that does not report and that the Raft log does not have as the
+//! current primary, for example after a restore of the coordinators.
 //!
-//! `apply` cannot measure time, so the wait after the detach is counted here. A new leader starts it again.
+//! That server may still be accepting writes. Under the missing former primary rule (G1) and the
+//! possible later primary rule (G4), the Raft leader therefore detaches all standbys before it
+//! promotes one. It then waits until the former primary's permission to accept writes must have
+//! ended, under the post-restore fencing wait rule (G2).
+//!
+//! The state machine cannot measure time, so the leader times that wait here and records its end in
+//! the Raft log. A new leader starts the wait again.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +22,21 @@ use crate::role::condition::ConditionKind;
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::ClockReading;
 
-/// The standbys that have detached under a fence, and when this leader first saw all their receipts.
+/// Timer for the wait that follows the detachment of the standbys from a missing former primary. It
+/// restarts whenever the fence or the set of detached standbys changes.
 #[derive(Clone, Debug)]
 pub(super) struct DetachTimer {
+    /// Identifies the fence under which the standbys detached.
     fence: Revision,
+    /// The standbys that have acknowledged the fence.
     standbys: BTreeSet<InstanceName>,
+    /// When this Raft leader first saw the acknowledgements of all these standbys.
     since: ClockReading,
 }
 
 impl ReconcilePass<'_> {
-    /// The instances that stream from a server that is none of the instances whose agents report.
+    /// Returns the instances that stream from an unknown server, or from an instance that is
+    /// quarantined or whose agent does not report.
     pub(super) fn streaming_from_unreported(&self) -> Vec<&str> {
         let streams = |name: &&InstanceName| {
             let fact = self
@@ -40,9 +52,13 @@ impl ReconcilePass<'_> {
         self.role.instances.keys().filter(streams).map(InstanceName::as_str).collect()
     }
 
-    /// G4: no primary can have followed one that accepted writes after the restore, unless an approver has
-    /// waived its fence. Its fencer stops it about a ttl after its agent has connected, so the leader
-    /// remembers what it saw.
+    /// Remembers which instance, if any, has been seen accepting writes since the coordinators were
+    /// restored.
+    ///
+    /// Under the possible later primary rule (G4), this shows that no other primary has succeeded
+    /// that instance, unless an approver waived its fencing. The Raft leader must remember the
+    /// observation, because the fencer stops that server about one lease TTL after its agent
+    /// connects.
     pub(super) fn remember_writer(&mut self) {
         let accepts_writes = |name: &&InstanceName| {
             let fact = self
@@ -62,6 +78,8 @@ impl ReconcilePass<'_> {
         }
     }
 
+    /// Returns true if this Raft leader has seen the instance accept writes in the current cluster
+    /// incarnation.
     fn has_accepted_writes(&self, name: &InstanceName) -> bool {
         let incarnation = self.view.state.incarnation().counter;
         self.memory
@@ -70,7 +88,9 @@ impl ReconcilePass<'_> {
             .is_some_and(|(of, writer)| *of == incarnation && writer == name)
     }
 
-    /// The step that replaces the first grant, or `None` if the latest primary reports or never existed.
+    /// Returns the action that starts fencing a missing former primary, or waits until that is
+    /// possible. Returns `None` if a first primary can be chosen directly, because the latest
+    /// primary reports or none ever existed.
     pub(super) fn fence_former_primary(&self) -> Option<ReconcileAction> {
         let case = self.evidence(None).filter(|case| case.needs_former_fence())?;
         if case.returned_primary().is_some_and(|it| self.has_accepted_writes(it)) {
@@ -82,7 +102,8 @@ impl ReconcilePass<'_> {
         {
             return wait("waiting for a current report from every agent");
         }
-        // A detach would stop a healthy primary, and lose the writes that it accepts until it has stopped.
+        // Detaching the standbys would stop a healthy primary, and the writes that it accepted
+        // until then would be lost.
         let streaming = self.streaming_from_unreported();
         if !streaming.is_empty() {
             return wait(&format!(
@@ -108,7 +129,9 @@ impl ReconcilePass<'_> {
         Some(self.propose_role_command(RoleCommand::FenceFormer { reason }, text))
     }
 
-    /// The next step under a fence without a holder, or `None` once it is an ordinary failover.
+    /// Returns the next action while Regent fences a missing former primary: wait, record that the
+    /// wait is over, or abort. Returns `None` if the fence is to be handled as an ordinary
+    /// failover, because the wait is over or the service has a known primary.
     pub(super) fn await_former_primary(&mut self) -> Option<ReconcileAction> {
         let open = self.role.fence.as_ref().filter(|_| self.role.holder.is_none())?;
         let (fence, now) = (open.fence, self.view.now);
@@ -129,7 +152,8 @@ impl ReconcilePass<'_> {
                 self.propose_role_command(RoleCommand::CloseFence { fence, reason }, text),
             );
         }
-        // An instance that joined after the fence has no order to detach, and is in no set of this fence.
+        // An instance that joined after fencing began was never instructed to detach, and is in
+        // none of this fence's standby sets. Abort, so that the next fence includes it.
         let joined = self
             .role
             .instances
@@ -155,7 +179,8 @@ impl ReconcilePass<'_> {
         let has_waited = min_elapsed(now, since)
             >= ClockMargins::PRODUCTION.extended_ttl(waited_ms)
             || leaves_out(Mutant::WaitsAfterDetach);
-        // A coordinator whose clock disagrees with the others has no facts, and abstains (C9).
+        // `has_collected_reports` is false on a coordinator whose clock disagrees with the others,
+        // so that coordinator does not end the wait. See the clock skew rule (C9).
         if !has_waited || !self.has_collected_reports || self.view.state.grant_delay_ms() > 0 {
             return Some(ReconcileAction::Wait(format!(
                 "the standbys have detached; waiting {waited_ms} ms, because the former primary may \

@@ -1,8 +1,10 @@
-//! A failover that cannot help does not begin: the next primary would lack standbys as this one does.
+//! Prevents a failover that cannot help, because the next primary would lack synchronous standbys
+//! just as the current one does.
 //!
-//! Two facts say so. The probes of the agents show which instances reach each other. The log shows which
-//! instances got the role since the last promotion, and never took a write. The second fact covers causes
-//! that no probe sees, such as a wrong certificate on all hosts.
+//! The Raft leader uses two kinds of evidence. The agents' probes show which instances can reach
+//! each other. The Raft log shows which instances were chosen as primary since the last successful
+//! promotion but never accepted a write. The second kind covers causes that no probe detects, such
+//! as a wrong TLS certificate on all hosts.
 
 use std::collections::BTreeSet;
 
@@ -15,22 +17,27 @@ use crate::role::RoleChangePhase;
 use crate::role::observe::ServerRunState;
 use crate::spec::ReplicationMode;
 
-/// What one look has found out about a primary that lacks standbys.
+/// Assessment of whether a failover would help a primary that has too few synchronous standbys.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FailoverOutlook {
-    /// The instances that would lack standbys too. A failover prefers the others.
+    /// The instances that would also have too few standbys as primary. A failover prefers the other
+    /// instances.
     pub lacking_standbys: BTreeSet<InstanceName>,
-    /// Why the primary stays.
+    /// The reason why a failover would not help, or `None` if it might.
     pub futility_reason: Option<Reason>,
 }
 
 impl ReconcilePass<'_> {
-    /// Whether the primary runs, has too few standbys, and no other primary would have enough.
+    /// Returns true if the primary is running with too few synchronous standbys and a failover
+    /// would not fix that. Stores the assessment for later steps.
     pub(super) fn is_failover_futile(&mut self) -> bool {
         self.memory.failover_outlook = self.assess_failover().unwrap_or_default();
         self.memory.failover_outlook.futility_reason.is_some()
     }
 
+    /// Assesses whether another primary would have enough synchronous standbys. Returns `None`
+    /// unless the primary is running in quorum mode, with too few standbys and without an expired
+    /// lease.
     fn assess_failover(&self) -> Option<FailoverOutlook> {
         let (holder, set) = (self.role.holder.as_ref()?, self.role.set.as_ref()?);
         let (facts, now) = (self.view.facts, self.view.now);
@@ -56,7 +63,8 @@ impl ReconcilePass<'_> {
         let obstacle = match hopeful.iter().any(|one| self.could_take_over(one)) {
             false if tried.is_empty() => Some(reason!(futile_no_standbys)),
             false => Some(reason!(futile_tried, tried = Vec::from_iter(tried))),
-            // The role has come back to this instance, or it would for lack of proofs.
+            // Another instance looks promising, but the primary role has already come back to this
+            // one, or would come back because the proofs for a promotion cannot be obtained.
             true if has_returned => Some(reason!(futile_returned, holder)),
             true => self.check_proofs_obtainable().err(),
         };
@@ -68,7 +76,8 @@ impl ReconcilePass<'_> {
         Some(FailoverOutlook { lacking_standbys, futility_reason })
     }
 
-    /// The instance of each grant since the last promotion.
+    /// Returns each instance that was chosen as primary since the last successful promotion, newest
+    /// first and once per attempt.
     fn unpromoted_grants(&self) -> impl Iterator<Item = &InstanceName> {
         let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
         rows.filter(|_| self.role.promoted.is_none())
@@ -78,15 +87,18 @@ impl ReconcilePass<'_> {
             .filter_map(|row| row.to.as_ref())
     }
 
-    /// Whether enough instances report, and reach `candidate`. Without a probe a link counts as whole,
-    /// except that a primary which no standby reaches is taken to reach none of them.
+    /// Returns true if enough standbys report and can reach `candidate` for it to commit as
+    /// primary.
+    ///
+    /// A link without a probe result is assumed to work. The exception is when no standby can reach
+    /// the current primary (`is_cut_off`): that primary is then assumed not to reach them either.
     fn would_have_standbys(&self, candidate: &InstanceName, is_cut_off: bool) -> bool {
         let reaches = |name: &&InstanceName| {
             let fact =
                 self.view.facts.latest_report(self.name, name).filter(|_| self.is_reachable(name));
             fact.is_some_and(|fact| {
                 match fact.observation.peer_probes.iter().find(|it| it.instance == *candidate) {
-                    // A host that refuses the connection is there.
+                    // A refused connection shows that the host is reachable.
                     Some(sight) => sight.refused || !sight.has_failed(),
                     None => !is_cut_off || Some(*name) != self.role.holder.as_ref(),
                 }

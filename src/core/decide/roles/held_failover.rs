@@ -1,5 +1,12 @@
-//! During a freeze, or where the policy says so, the leader requests approval where it would fail over
-//! (protocol.md H6, H9).
+//! Requests approval instead of failing over automatically, during a change freeze or when the
+//! policy requires approval.
+//!
+//! The request is made before the old primary is fenced, and is withdrawn if the primary recovers.
+//! Approving it only lets the failover start: it never replaces a safety proof. See the freeze
+//! window approval rule (H6) and the automatic failover approval rule (H9).
+//!
+//! Restarting the same primary in a new epoch needs no approval. The Raft leader does that if the
+//! primary has only lost its lease, or if no standby could take over.
 
 use std::cmp::Reverse;
 
@@ -18,19 +25,27 @@ use crate::state::role::row::{Approval, Fence};
 use crate::state::windows::ActiveFreeze;
 use crate::time::Micros;
 
-/// The verdict of a fence that is to give the role to the old primary again.
+/// The verdict recorded on a fence whose only purpose is to restart the same primary in a new
+/// epoch.
 const SAME_PRIMARY_VERDICT: &str = "GrantAgain";
-/// A primary that has not stopped by then cannot get it, and the fence goes on as any failover.
+/// How long a primary has to stop so that it can be restarted in a new epoch. After this time, its
+/// fence continues as an ordinary failover.
 const SAME_PRIMARY_STOP_TIMEOUT: Micros = Micros::from_ms(30_000);
-/// A denial ends when the primary has been well for this long. A crash loop is shorter.
+/// A denied failover request is closed once the primary has been healthy for this long. A primary
+/// in a crash loop fails again sooner, so the denial stays in force.
 const STABLE_RECOVERY_TIME: Micros = Micros::from_ms(3_000);
 
 impl<'l> ReconcilePass<'l> {
+    /// Returns the change freeze that applies to this service now, if any.
     pub(super) fn active_freeze(&self) -> Option<ActiveFreeze<'l>> {
         self.view.state.active_freeze(self.name, self.view.wall)
     }
 
-    /// The question that takes the place of a fence. A role change that has begun goes on without one.
+    /// Returns the action that replaces an automatic failover during a change freeze, or when the
+    /// policy requires approval: an approval request, or a restart of the same primary.
+    ///
+    /// Returns `None` if the failover may start. That includes one that an operator requested, and
+    /// one that continues an unfinished promotion.
     pub(super) fn hold_back_failover(&self, finding: &PrimaryDiagnosis) -> Option<ReconcileAction> {
         if announcement::announced_failover(self.view.state, self.name, self.role)
             .is_some_and(|(_, row)| !row.is_automatic())
@@ -64,14 +79,15 @@ impl<'l> ReconcilePass<'l> {
         Some(ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text))
     }
 
-    /// The instances that a failover could choose now.
+    /// Returns the standbys that an automatic failover could promote now.
     pub(super) fn possible_successors(&self) -> impl Iterator<Item = &'l InstanceSpec> {
         let others =
             self.spec.instances.iter().filter(|it| Some(&it.name) != self.role.holder.as_ref());
         others.filter(|one| self.could_take_over(one))
     }
 
-    /// Whether there are such instances, and the policy wants a yes for each of them.
+    /// Returns true if at least one standby could be promoted, and the policy requires approval for
+    /// a failover to each such standby.
     pub(super) fn policy_requires_approval(&self) -> bool {
         let asks = |one: &InstanceSpec| {
             self.role
@@ -82,7 +98,9 @@ impl<'l> ReconcilePass<'l> {
         self.possible_successors().map(asks).min() == Some(true)
     }
 
-    /// Whether the primary's recovery ends the request. A denial ends only after the recovery has lasted.
+    /// Returns true if the primary has recovered, so that the approval request should be closed. A
+    /// denied request is closed only after the primary has stayed healthy for
+    /// `STABLE_RECOVERY_TIME`.
     pub(super) fn has_primary_recovered(&mut self, asked: &Approval, is_well: bool) -> bool {
         let now = self.view.now;
         self.memory.healthy_since = is_well.then(|| self.memory.healthy_since.unwrap_or(now));
@@ -92,6 +110,7 @@ impl<'l> ReconcilePass<'l> {
             .is_some()
     }
 
+    /// Explains whether a change freeze or the policy is holding back the failover.
     fn held_failover_reason(&self) -> String {
         match self.active_freeze().filter(|_| !self.policy_requires_approval()) {
             Some(freeze) => format!("{freeze} is in force"),
@@ -99,7 +118,8 @@ impl<'l> ReconcilePass<'l> {
         }
     }
 
-    /// The proofs that the failover will rest on, as far as the leader sees them coming.
+    /// Describes, for an approval request, how the failover is expected to prove that the old
+    /// primary is fenced, or why no proof is expected.
     pub(super) fn expected_proofs(&self) -> Reason {
         let (Some(holder), Some(case)) = (&self.role.holder, self.evidence(None)) else {
             return Reason::NONE;
@@ -121,7 +141,9 @@ impl<'l> ReconcilePass<'l> {
         }
     }
 
-    /// Whether the primary is there, and lacks only its lease: a lapse is final (E2).
+    /// Returns true if the primary is reachable and has only lost its lease, so that restarting it
+    /// in a new epoch would fix the service. Under the agent takeover rule (E2), an expired lease
+    /// cannot be resumed.
     fn needs_only_new_lease(&self) -> bool {
         self.engine() != crate::spec::EngineKind::Driver
             && self.is_lease_expiry_final()
@@ -129,7 +151,8 @@ impl<'l> ReconcilePass<'l> {
             && self.can_repromote_old_primary(Micros(0))
     }
 
-    /// This changes no primary, so it needs no approval.
+    /// Proposes to fence the primary and restart it in a new epoch. The same instance stays
+    /// primary, so this needs no approval.
     fn restart_in_new_epoch(&self, finding: &PrimaryDiagnosis) -> ReconcileAction {
         let (kind, reason) = (
             FenceKind::Failover { verdict: SAME_PRIMARY_VERDICT.to_owned(), to: None },
@@ -152,7 +175,8 @@ impl<'l> ReconcilePass<'l> {
         )
     }
 
-    /// The next step under such a fence. `None`: it is another fence, or its time is over.
+    /// Returns the next action under a fence that was opened only to restart the same primary.
+    /// Returns `None` for any other fence, or once `SAME_PRIMARY_STOP_TIMEOUT` has passed.
     pub(super) fn same_primary_action(
         &self,
         fence: &Fence,
@@ -171,7 +195,10 @@ impl<'l> ReconcilePass<'l> {
         })
     }
 
-    /// The question ends with its reason. A denial outlasts the freeze, and ends when the primary is back.
+    /// Returns the next action while a failover is held back by an approval request. Closes the
+    /// request when its cause is gone, for example when the freeze ends or the primary recovers.
+    ///
+    /// A denied request stays in force after the freeze, until the primary has recovered.
     pub(super) fn await_held_failover(
         &mut self,
         id: Revision,
@@ -184,7 +211,8 @@ impl<'l> ReconcilePass<'l> {
         if self.needs_only_new_lease() {
             return self.restart_in_new_epoch(finding);
         }
-        // A new leader calls an isolated primary healthy, until that has lasted.
+        // An isolated primary is reported as healthy until the isolation has lasted a while, and a
+        // new Raft leader restarts that timer. Do not mistake this for a recovery.
         let is_well =
             finding.verdict == PrimaryVerdict::Healthy && self.memory.isolated_since.is_none();
         let is_back = self.has_primary_recovered(asked, is_well);

@@ -1,4 +1,8 @@
-//! The switchover of a primary whose host shuts down.
+//! Starts a switchover when the primary's agent reports that its host is shutting down.
+//!
+//! This moves the primary role to a standby before the host is gone. If a switchover is not
+//! possible, for example during a change freeze or without a streaming standby, the Raft leader
+//! only reports why.
 
 use super::verdict::is_fresh;
 use super::{ReconcileAction, ReconcilePass};
@@ -8,7 +12,8 @@ use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, ServerRunState};
 
 impl ReconcilePass<'_> {
-    /// A primary whose host shuts down hands its role over. Where that is not possible, its agent stops it.
+    /// Proposes a switchover if the primary's host is shutting down. If no switchover is possible,
+    /// reports the reason and leaves it to the agent to stop the primary.
     pub(super) fn switch_over_on_host_shutdown(&mut self) -> ReconcileAction {
         let Some(holder) = &self.role.holder else { return ReconcileAction::Fine };
         let fact = self

@@ -1,9 +1,11 @@
-//! Services at rest. A leader of a thousand services looks closely only where something happens.
+//! Lets the Raft leader skip reconcile passes for idle services, so that it can manage a thousand
+//! services cheaply.
 //!
-//! A service rests if its last look found nothing to do and nothing that lasts. Its rest ends with each
-//! change of its rows, with each word of an agent that says something new, and in time to notice an agent
-//! that falls silent. So a rest delays none of these, and all else by at most [`LONGEST`], or by a second
-//! while its agents rest too.
+//! A service is idle if its last pass found nothing to do and no timer is running. The idle period
+//! ends when the service's replicated records change, when an agent reports something new, or just
+//! in time to notice an agent that has stopped reporting. None of these events is delayed. Anything
+//! else is delayed by at most `MAX_IDLE_PERIOD`, or by one second if all the service's agents are
+//! in idle polling too.
 
 use super::sync_set::SYNC_MEMBER_TIMEOUT;
 use super::verdict::{PrimaryVerdict, is_fresh};
@@ -14,12 +16,14 @@ use crate::state::role::row::ServiceRole;
 use crate::state::service::DeclaredService;
 use crate::time::{ClockReading, Micros};
 
-/// The longest rest.
+/// Maximum time for which the leader skips reconcile passes of an idle service.
 const MAX_IDLE_PERIOD: Micros = Micros::from_ms(200);
-/// The same while all agents rest.
+/// Maximum time for which the leader skips reconcile passes of an idle service when all its agents
+/// are in idle polling.
 pub(super) const MAX_IDLE_PERIOD_WITH_IDLE_AGENTS: Micros = Micros::from_ms(1_000);
 
-/// What a look saw: all that changes without time.
+/// Version numbers of a service's replicated records and agent reports. If they are unchanged, only
+/// the passage of time can change the outcome of a reconcile pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReconcileInputVersions {
     role_revision: Revision,
@@ -45,13 +49,15 @@ impl ReconcileInputVersions {
     }
 }
 
-/// Whether an agent reports trouble that grows into a verdict by lasting.
+/// Returns true if an agent reports a failed probe or a condition that could lead to a diagnosis if
+/// it persists. Agents in idle polling are ignored.
 fn has_trouble(seen: &Observation) -> bool {
     seen.idle_interval_ms == 0
         && (matches!(seen.probe, LoginProbeResult::Failed { .. }) || !seen.conditions.is_empty())
 }
 
-/// A rest.
+/// A period in which the leader skips reconcile passes for a service, as long as its inputs stay
+/// unchanged.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IdlePeriod {
     input_versions: ReconcileInputVersions,
@@ -66,13 +72,15 @@ impl IdlePeriod {
 }
 
 impl ServiceMemory {
-    /// Whether the service rests, if `seen` is how it is now.
+    /// Returns true if the reconcile pass can be skipped, because the idle period has not ended and
+    /// the current input versions, `seen`, are unchanged.
     pub(super) fn can_skip_pass(&self, seen: ReconcileInputVersions, now: ClockReading) -> bool {
         self.idle_period
             .is_some_and(|rest| rest.input_versions == seen && now.since(rest.since) < rest.length)
     }
 
-    /// Whether nothing lasts that time alone would change.
+    /// Returns true if the primary is healthy and no timer is running that could change the outcome
+    /// of a later pass.
     fn is_steady(&self, now: ClockReading) -> bool {
         let lasts = [
             self.stopped_since,
@@ -91,7 +99,7 @@ impl ServiceMemory {
 }
 
 impl ReconcilePass<'_> {
-    /// How long the service may rest after this look; `None`: not at all.
+    /// Returns the idle period that may follow this pass, or `None` if the service is not idle.
     pub(super) fn next_idle_period(
         &self,
         found: &ReconcileAction,
@@ -106,7 +114,7 @@ impl ReconcilePass<'_> {
         if heard().any(|fact| has_trouble(&fact.observation)) {
             return None;
         }
-        // One microsecond after it is silent, it is noticed.
+        // End the idle period one microsecond after the first agent would count as unresponsive.
         let first = heard().map(|it| it.silence_timeout().0 + 1 - it.age(now).0).min();
         let all_rest = heard().all(|fact| fact.observation.idle_interval_ms > 0);
         let length = Micros(first?).min(if all_rest {

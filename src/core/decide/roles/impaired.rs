@@ -1,5 +1,8 @@
-//! What conditions of an instance mean for its role: which of them people are told of, and which keep it
-//! from being primary.
+//! Decides how an instance's reported conditions, such as a full or stalled disk, affect its role.
+//!
+//! Most conditions of a primary are only reported to operators, because a failover would not fix
+//! them. Disk problems also make an instance unfit for promotion. A disk that stays full causes a
+//! failover if that loses no commit and a standby can still write.
 
 use super::ReconcilePass;
 use super::verdict::{PrimaryDiagnosis, PrimaryVerdict, is_fresh};
@@ -9,7 +12,8 @@ use crate::reason::Reason;
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::spec::ReplicationMode;
 
-/// What blocks the writes of a primary that lives, the cause before what follows from it.
+/// Conditions that block writes on a running primary. Causes are listed before their effects, so
+/// that the first match is the root cause.
 const WRITE_BLOCKING_CONDITIONS: [ConditionKind; 5] = [
     ConditionKind::DiskStalled,
     ConditionKind::DiskFull,
@@ -17,15 +21,18 @@ const WRITE_BLOCKING_CONDITIONS: [ConditionKind; 5] = [
     ConditionKind::CommitsWait,
     ConditionKind::WritesRefused,
 ];
-/// A primary needs a disk that takes writes. A shared one that stalls is in the way of all instances: a
-/// role that went from one to the next would be of no use.
+/// Conditions that make an instance unfit to become primary, because its disk accepts no writes. If
+/// shared storage stalls, all instances have the condition, which prevents pointless failovers from
+/// one to the next.
 const UNWRITABLE_DISK_CONDITIONS: [ConditionKind; 2] =
     [ConditionKind::DiskStalled, ConditionKind::DiskFull];
-/// Temporary files of a large query fill a disk for moments, and go with the query that finds no room.
+/// How long a primary's disk must stay full before a failover, in milliseconds. A large query can
+/// fill the disk briefly with temporary files, which are removed when that query fails.
 const DISK_FULL_GRACE_MS: u64 = 15_000;
 
 impl<'l> ReconcilePass<'l> {
-    /// Why a primary that stays is not well. Its people have a way out; a failover is none.
+    /// Returns the verdict and reason if the primary's writes are blocked or its agent cannot log
+    /// in. These problems are reported for an operator to fix, and do not cause a failover.
     pub(super) fn primary_impairment(&self) -> Option<(PrimaryVerdict, Reason)> {
         let holder = self.role.holder.as_ref()?;
         let say = |found: &InstanceCondition| reason!(about, subject = holder, why = found.detail);
@@ -40,9 +47,11 @@ impl<'l> ReconcilePass<'l> {
         })
     }
 
-    /// A primary whose disk stays full is replaced by an instance that has room. Where none has, another
-    /// primary would be of no use. In lease mode a failover can lose the newest commits, and this primary
-    /// still has them: there people decide.
+    /// Changes a healthy `finding` to `PrimaryStalled` if the primary's disk has stayed full and a
+    /// promotable standby can still write. Without such a standby, a failover would not help.
+    ///
+    /// This applies only in quorum mode. In lease mode a failover can lose the newest commits,
+    /// which this primary still has, so an operator decides.
     pub(super) fn escalate_full_disk(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let Some(holder) = self.role.holder.as_ref() else { return finding };
         let full = self.first_condition(holder, &[ConditionKind::DiskFull]);
@@ -64,17 +73,19 @@ impl<'l> ReconcilePass<'l> {
         }
     }
 
-    /// Whether the disk of the primary has no room.
+    /// Returns true if the primary's agent has recently reported a full disk.
     pub(super) fn is_primary_disk_full(&self) -> bool {
         let holder = self.role.holder.as_ref();
         holder.is_some_and(|it| self.first_condition(it, &[ConditionKind::DiskFull]).is_some())
     }
 
-    /// Whether an instance can take writes, as far as it says.
+    /// Returns true unless the instance has recently reported a full or stalled disk.
     pub(super) fn has_writable_disk(&self, name: &InstanceName) -> bool {
         self.first_condition(name, &UNWRITABLE_DISK_CONDITIONS).is_none()
     }
 
+    /// Returns the first condition in `kinds` that the instance reports. Returns `None` if it
+    /// reports none of them, or has not reported recently.
     fn first_condition(
         &self,
         name: &InstanceName,

@@ -1,4 +1,10 @@
-//! Only quarantined data is left: the leader names the way back, and asks for approval (protocol.md B3b).
+//! Recovers a service when only quarantined instances are left to promote, under the last copy
+//! recovery rule (B3b).
+//!
+//! An instance is quarantined when its disk may have been rolled back, so its data may be old and
+//! its fence acknowledgement proves nothing. The Raft leader never promotes such an instance
+//! automatically. It tells the operator how to start a failover that accepts quarantined data,
+//! picks the instance with the most WAL, and requests approval for an unknown loss.
 
 use std::cmp::Reverse;
 
@@ -15,12 +21,14 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Fence;
 use crate::time::Micros;
 
-/// The instances have this long after the last news of one to name the end of their WAL. An agent in
-/// quarantine repeats its start each 6 s at most.
+/// How long to wait, after the service's role state last changed, for all instances to report where
+/// their WAL ends. A quarantined agent retries its start at least every 6 s, so this allows for one
+/// retry.
 const POSITION_REPORT_TIMEOUT: Micros = Micros::from_ms(10_000);
 
 impl<'l> ReconcilePass<'l> {
-    /// Adds the way back to a wait that has no other end.
+    /// Appends recovery instructions for the operator to a wait message, if only quarantined data
+    /// is left and the wait would otherwise never end.
     pub(super) fn with_last_copy_hint(&self, action: ReconcileAction) -> ReconcileAction {
         let ReconcileAction::Wait(text) = &action else { return action };
         let rows = || self.role.instances.iter();
@@ -42,7 +50,9 @@ impl<'l> ReconcilePass<'l> {
         )
     }
 
-    /// The next step under a fence that has no sound candidate. `None`: no instance is in doubt either.
+    /// Returns the next action of a failover that has no trusted candidate and must use quarantined
+    /// data. Returns `None` if the failover involves no such data, or if the policy refuses any
+    /// loss above its bound.
     pub(super) fn last_copy_action(&self, fence: &Fence, since: Micros) -> Option<ReconcileAction> {
         let is_any =
             self.role.instances.keys().any(|name| self.role.untrusted_admission(name).is_some());
@@ -108,8 +118,12 @@ impl<'l> ReconcilePass<'l> {
         Some(ReconcileAction::Wait(waits.to_string()))
     }
 
-    /// The one that the operator has named, or else the one with the most WAL. Timelines rise with each
-    /// grant (D9), and order the positions: an agent without its state may not know the epoch of its WAL.
+    /// Chooses among the quarantined instances that this failover accepts: the one that the
+    /// operator specified, or else the one with the most WAL.
+    ///
+    /// Positions are compared by timeline instead of epoch, because an agent that has lost its
+    /// state may not know the epoch of its WAL. Under the unique timeline rule (D9), each new
+    /// primary has a higher timeline.
     fn best_untrusted_candidate(
         &self,
         fence: &Fence,
@@ -129,7 +143,9 @@ impl<'l> ReconcilePass<'l> {
         best.map(|one| &one.name)
     }
 
-    /// A plain yes never stands in for the proof of the old primary's end here.
+    /// Requests approval to promote `candidate` although its data may be old. The request overrides
+    /// only the loss bound: a plain approval does not replace the proof that the old primary is
+    /// fenced.
     fn request_last_copy_approval(
         &self,
         fence: &Fence,

@@ -1,13 +1,18 @@
-//! Work that operators asked for, and new names of streams: which instance is done, and which gets the next
-//! permit (protocol.md V).
+//! Sequences maintenance that operators requested (restarts, reloads and reinitializations) and the
+//! renaming of replication streams.
 //!
-//! Standbys restart one by one. The primary is last: it hands its role to a standby that has the new
-//! settings, and restarts as a standby. So clients miss it once, and only for a switchover. Where that is
-//! not possible it restarts in place. If a setting is lowered that standbys need at least as high,
-//! PostgreSQL demands another order: the primary restarts first, in place.
+//! The Raft leader records which instances are done and chooses which one gets the next permit.
+//! Under the disruption permit rule (V1), an instance may be taken down on purpose only while it
+//! has the service's single permit.
 //!
-//! An instance keeps its permit until it is back. The cause of a failed start may be a setting that all
-//! share.
+//! Standbys restart one at a time. The primary goes last: it switches over to a standby that has
+//! the new settings, and restarts as a standby, so clients see only one switchover. If no
+//! switchover is possible, the primary restarts in place. If the change lowers a setting that must
+//! be at least as high on the standbys as on the primary, PostgreSQL requires the opposite order,
+//! so the primary restarts first, in place.
+//!
+//! An instance keeps its permit until it is running again. A failed start may be caused by a
+//! setting that all instances share, so no other instance may be restarted meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,41 +31,51 @@ use crate::state::permits::{Permit, PermitPurpose, StopCheckResult};
 use crate::state::role::grant_checks::check_promotable;
 use crate::time::{ClockReading, Micros};
 
-/// Agents report within this time what new settings need, and what a new name has changed.
+/// Time allowed for the agents to report what new settings require, or the effect of a renamed
+/// stream.
 const AGENT_REPORT_DELAY: Micros = Micros::from_ms(1_500);
-/// A standby that has streamed this lately may only be connecting again. A shorter wait is not recorded.
+/// An interruption shorter than this counts as transient. A standby that streamed this recently may
+/// just be reconnecting, and an obstacle is recorded in the Raft log only after it has lasted this
+/// long.
 const TRANSIENT_GRACE: Micros = Micros::from_ms(2_000);
-/// An instance that is away for this long holds a restart up. Without permits, its agent keeps the others
-/// waiting for 60 s, and an agent that has asked for its turn waits for 30 s. So the sum must stay below 60
-/// s.
+/// An instance that has not come back after this long is treated as blocking a rolling restart.
+///
+/// In a restart without permits, its agent keeps the others waiting for 60 s, and an agent that has
+/// requested its turn waits for 30 s. This value plus those 30 s must therefore stay below 60 s.
 const SLOW_RESTART_THRESHOLD: Micros = Micros::from_ms(20_000);
-/// A standby that replays within this time what it has received connects again without delay.
+/// A standby's stream is renamed only if the standby replays its received WAL within this time, so
+/// that it can reconnect without delay.
 const MAX_REPLAY_DELAY: Micros = Micros::from_ms(1_000);
 
-/// The leader's memory of a service's upkeep.
+/// The Raft leader's in-memory state for one service's maintenance, kept between reconcile passes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MaintenanceTracker {
-    /// The open permit, or else the open work, and when this leader first saw it.
+    /// Id of the open permit, or else of the open maintenance operation, and when this Raft leader
+    /// first saw it.
     current_step: Option<(Revision, ClockReading)>,
-    /// When this leader last saw each standby stream.
+    /// When this Raft leader last saw each standby streaming.
     last_streamed_at: BTreeMap<InstanceName, ClockReading>,
-    /// The obstacle of the work, and since when.
+    /// The reason why the maintenance operation is blocked, and when that reason first appeared.
     obstacle: Option<(Reason, ClockReading)>,
-    /// How far each standby with a former name had received WAL, and when.
+    /// For each standby whose stream is yet to be renamed, an LSN that it had received and when.
+    /// Used to measure how quickly it replays WAL.
     received_lsn_samples: BTreeMap<InstanceName, (Lsn, ClockReading)>,
 }
 
-/// One service with a primary, at one look.
+/// Decides the next maintenance step of one service that has a primary, during one reconcile pass.
 struct MaintenanceReconciler<'a> {
     health: ServiceHealth<'a>,
     memory: &'a mut MaintenanceTracker,
-    /// For how long the leader has known the subject.
+    /// How long this Raft leader has known of the open permit, or else of the open maintenance
+    /// operation.
     step_age: Micros,
+    /// The reason to report if a change freeze is in force, or `None` if there is no freeze.
     freeze_reason: Option<Reason>,
 }
 
 impl ReconcilePass<'_> {
-    /// The leader does this under each verdict, since the work may be the repair.
+    /// Returns the next action for the service's open maintenance operation or pending stream
+    /// renames. This runs even if the service is unhealthy, because the maintenance may be the fix.
     pub(super) fn reconcile_maintenance(&mut self) -> ReconcileAction {
         let (state, now) = (self.view.state, self.view.now);
         let row = state.maintenance().get(self.name);
@@ -102,9 +117,11 @@ impl ReconcilePass<'_> {
 }
 
 impl<'a> MaintenanceReconciler<'a> {
+    /// Records the current time for each standby that is streaming.
     fn track_streams(&mut self, permit: Option<&Permit>) {
         let ServiceHealth { view, spec, primary, .. } = self.health;
-        // Standbys lose their streams by the primary's restart, and not by a fault of their own.
+        // While the primary restarts, its standbys lose their streams through no fault of their
+        // own, so they still count as streaming.
         let is_excused = permit.is_some_and(|it| it.instance == *primary);
         for one in spec.instances.iter().filter(|one| one.name != *primary) {
             if is_excused || self.health.may_stream(&one.name) {
@@ -120,6 +137,8 @@ impl<'a> MaintenanceReconciler<'a> {
             .is_some_and(|at| self.health.view.now.since(*at) < within)
     }
 
+    /// Returns the streaming standbys to assume when checking whether `instance` may stop. Includes
+    /// `instance` itself if it streamed a moment ago and may just be reconnecting.
     fn streaming_for_stop_check(&self, instance: &InstanceName) -> BTreeSet<InstanceName> {
         let mut streaming = self.health.streaming_for_stop_check(instance);
         streaming
@@ -127,6 +146,8 @@ impl<'a> MaintenanceReconciler<'a> {
         streaming
     }
 
+    /// Checks whether `instance` may be stopped now for `work`, taking an operator's override into
+    /// account.
     fn check_stop(&self, work: &MaintenanceTask, instance: &InstanceName) -> StopCheckResult {
         let answer = self.health.may_stop(instance, &self.streaming_for_stop_check(instance));
         work.adjust_stop_verdict(answer, instance, self.health.role)
@@ -147,6 +168,8 @@ impl<'a> MaintenanceReconciler<'a> {
         self.propose(MaintenanceCommand::Permit { instance, purpose, seen, streaming }, text)
     }
 
+    /// Returns the next action of a maintenance operation: record finished instances, monitor the
+    /// one that has the permit, or issue the next permit.
     fn advance_work(
         &mut self,
         work: &'a MaintenanceTask,
@@ -157,7 +180,8 @@ impl<'a> MaintenanceReconciler<'a> {
             work.remaining_instances().filter(|it| self.is_done(work, it)).cloned().collect();
         if !done.is_empty() {
             let text = format!("{title}: {} done", join_names(&done));
-            // The permit of another instance stays. Without permits the next look decides again.
+            // A permit held by another instance stays valid. In an operation without permits, the
+            // next reconcile pass decides again whose turn it is.
             let turn = if work.needs_permit() { work.turn } else { RestartTurn::Undecided };
             return self.propose(MaintenanceCommand::Advance { work: work.id, done, turn }, text);
         }
@@ -186,7 +210,9 @@ impl<'a> MaintenanceReconciler<'a> {
         }
     }
 
-    /// Records an obstacle that lasts.
+    /// Waits because of the obstacle `why`, and records it in the Raft log once it has lasted for
+    /// `TRANSIENT_GRACE`. If the lasting obstacle is that commits would block for the whole
+    /// duration of a clone, aborts the operation instead.
     fn handle_obstacle(
         &mut self,
         work: &MaintenanceTask,
@@ -207,7 +233,9 @@ impl<'a> MaintenanceReconciler<'a> {
         self.propose(MaintenanceCommand::Hold { work: work.id, why }, text)
     }
 
-    /// The instance with the permit is at work. `Err`: it does not get on.
+    /// Monitors the instance that has the permit, and revokes the permit if the instance has not
+    /// stopped yet and stopping it is no longer safe. Returns an error with the reason if the
+    /// instance makes no progress.
     fn monitor_permit(
         &self,
         work: &MaintenanceTask,
@@ -219,7 +247,8 @@ impl<'a> MaintenanceReconciler<'a> {
         let serves = seen.is_some_and(|it| it.run_state == ServerRunState::Primary)
             || health.may_stream(instance);
         if serves && seen.is_none_or(|it| it.completed_maintenance < work.id) {
-            // The log hears of a lost stream only when the sync set changes.
+            // Repeat the stop check here, because the state machine learns of a lost stream only
+            // when the set of synchronous standbys changes.
             if let StopCheckResult::Waits(why) = self.check_stop(work, instance) {
                 let text = format!("{title}: {why}; revoking the permission to stop {instance}");
                 return Ok(
@@ -232,7 +261,7 @@ impl<'a> MaintenanceReconciler<'a> {
             kinds.into_iter().any(|kind| seen.condition(kind).is_some())
                 || seen.completed_maintenance >= work.id && is_login_blocked(seen)
         };
-        // A server behind a driver counts as starting until it has its copy.
+        // A driver-managed server is reported as starting until it has copied the primary's data.
         let needs_primary = |run| {
             run == ServerRunState::Standby
                 || run == ServerRunState::Starting
@@ -248,7 +277,7 @@ impl<'a> MaintenanceReconciler<'a> {
             Some(seen) if is_slow && seen.run_state != ServerRunState::Rebuilding => {
                 Err(reason!(work_slow, instance))
             }
-            // The obstacle is gone.
+            // The recorded obstacle is gone, so clear it.
             _ if work.waits_for.is_some() => {
                 let command = MaintenanceCommand::Hold { work: work.id, why: Reason::NONE };
                 Ok(self.propose(command, format!("{title} continues with {instance}")))
@@ -257,9 +286,12 @@ impl<'a> MaintenanceReconciler<'a> {
         }
     }
 
-    /// The instance that comes next: a primary that lowers a setting, because a standby that starts before
-    /// it keeps the higher value. Then a standby that is away anyway, unless an operator has overridden the
-    /// check to get past it.
+    /// Chooses the next instance to undergo the maintenance.
+    ///
+    /// A primary that lowers a setting goes first, because a standby that restarted before it would
+    /// keep the higher value. Standbys that are not streaming anyway come next, unless an operator
+    /// has overridden the stop check to get past them. The streaming standbys follow, and then the
+    /// primary.
     fn choose_next_instance(&self, work: &'a MaintenanceTask) -> Option<&'a InstanceName> {
         let ServiceHealth { primary, role, .. } = self.health;
         let lowers =
@@ -269,7 +301,8 @@ impl<'a> MaintenanceReconciler<'a> {
                 (false, false) if work.is_stop_check_overridden(role) => 6,
                 (false, false) => 1,
                 (true, _) if lowers => 0,
-                // After its restart, a delayed standby is no copy until its delay has passed.
+                // A delayed standby goes after the other standbys, because after a restart it is
+                // not a usable copy until its delay has passed.
                 (false, true)
                     if self.health.fresh_report(one).is_some_and(Observation::is_delayed) =>
                 {
@@ -283,7 +316,8 @@ impl<'a> MaintenanceReconciler<'a> {
         })
     }
 
-    /// Asks for the next permit. `Err`: the obstacle.
+    /// Proposes the permit for the next instance, or returns an error with the reason why that
+    /// instance may not stop yet.
     fn propose_next_permit(
         &self,
         work: &'a MaintenanceTask,
@@ -310,7 +344,8 @@ impl<'a> MaintenanceReconciler<'a> {
         })
     }
 
-    /// Whether the primary restarts without a switchover. `Err`: it must not restart now.
+    /// Returns true if the primary should restart in place, and false if it should switch over
+    /// first. Returns an error if a pause or a change freeze forbids restarting it now.
     fn should_restart_in_place(&self, work: &MaintenanceTask) -> Result<bool, Reason> {
         let ServiceHealth { spec, role, primary, .. } = self.health;
         if role.paused.is_some() {
@@ -318,13 +353,15 @@ impl<'a> MaintenanceReconciler<'a> {
         }
         self.freeze_reason.clone().map_or(Ok(()), Err)?;
         let has_heir = self.streaming_for_stop_check(primary).iter().any(|one| {
-            // A switchover without a named candidate stays within `max_failover_scope`.
+            // A switchover without a specified target only considers standbys within
+            // `max_failover_scope`.
             spec.instance(one)
                 .is_some_and(|it| super::is_in_scope(spec, spec.instance(primary), it))
                 && check_promotable(spec, role, one).is_ok()
                 && self.health.stream_reports(one)[1] == Some(true)
         });
-        // A switchover begins with a checkpoint, which needs a session.
+        // A switchover begins with a checkpoint, so it is impossible if the agent cannot log in to
+        // the primary.
         let must_stay = self
             .health
             .fresh_report(primary)
@@ -332,8 +369,12 @@ impl<'a> MaintenanceReconciler<'a> {
         Ok(work.kind == MaintenanceKind::Restart { in_place: true } || must_stay || !has_heir)
     }
 
-    /// Work that began below the feature level of permits. All standbys have the turn together, and a lock in
-    /// the primary orders them. So the check must pass for each, and counts on one that is just restarting.
+    /// Advances a maintenance operation that began before the cluster's feature level supported
+    /// permits.
+    ///
+    /// All standbys get their turn together, and a lock on the primary makes them restart one at a
+    /// time. The stop check must therefore pass for each of them, and it assumes that a standby
+    /// that is just restarting will come back.
     fn advance_without_permits(&self, work: &'a MaintenanceTask, title: &str) -> ReconcileAction {
         let ServiceHealth { primary, role, spec, .. } = self.health;
         let waits = |why: String| ReconcileAction::Wait(format!("{title} is waiting{why}"));
@@ -362,7 +403,8 @@ impl<'a> MaintenanceReconciler<'a> {
                 false => self.health.may_stop_by_log(one, &streaming),
             };
             match answer {
-                // The set changes by the restarts themselves.
+                // The restarts themselves change the set of synchronous standbys, so such a change
+                // is no obstacle while a standby is restarting.
                 StopCheckResult::Waits(why)
                     if why != reason!(set_changes) || restarting.is_empty() =>
                 {
@@ -391,7 +433,8 @@ impl<'a> MaintenanceReconciler<'a> {
             Ok(Some(RestartTurn::Primary)) => {
                 (RestartTurn::Primary, format!("restarting {primary} in place"))
             }
-            // The old primary restarts as a standby, so the standbys need the turn before the switchover.
+            // The old primary will restart as a standby, so it must be the standbys' turn before
+            // the switchover begins.
             Ok(None) if work.turn == RestartTurn::Standbys => {
                 let reason = reason!(of_restart, id = work.id, why = work.reason);
                 let plan = RoleCommand::PlanSwitchover { to: None, seen: role.epoch, reason };
@@ -404,7 +447,8 @@ impl<'a> MaintenanceReconciler<'a> {
         self.propose(command, format!("{title}: {text}"))
     }
 
-    /// Whether an instance reports that it is done with this work, and does its part again.
+    /// Returns true if the instance reports that it has finished `work` and, except after a reload,
+    /// has resumed its role as primary or standby.
     fn is_done(&self, work: &MaintenanceTask, name: &InstanceName) -> bool {
         let Some(seen) =
             self.health.fresh_report(name).filter(|seen| seen.completed_maintenance >= work.id)
@@ -418,14 +462,18 @@ impl<'a> MaintenanceReconciler<'a> {
                 seen.run_state == ServerRunState::Primary
                     && seen.serving_epoch == self.health.role.epoch
             }
-            // Its agent has lost its last sessions by the restart, and the next one would too.
+            // The restart closed the agent's last sessions and it cannot log in again. The same
+            // would happen on the next instance, so do not proceed.
             (_, false) if is_login_blocked(seen) && work.remaining_instances().count() > 1 => false,
             (_, false) => seen.is_delayed() || said[0].or(said[1]) == Some(true),
         }
     }
 
-    /// D18: the next instance that can take the new name of its stream. PostgreSQL connects again only when
-    /// it has replayed the WAL that it has, so a standby with a backlog keeps its former name.
+    /// Proposes a permit for the next standby whose stream can take its new name, which the
+    /// replication stream identity rule (D18) requires. Returns `None` if no standby is ready.
+    ///
+    /// PostgreSQL reconnects only after it has replayed the WAL that it has received, so a standby
+    /// with a replay backlog keeps its old name for now.
     fn start_stream_rename(
         &mut self,
         due: impl Iterator<Item = &'a InstanceName>,
@@ -462,7 +510,9 @@ impl<'a> MaintenanceReconciler<'a> {
         None
     }
 
-    /// The permit of a rename ends when the standby streams again. Earlier reports show its former stream.
+    /// Ends the permit for a stream rename once the standby streams again, or has not streamed for
+    /// `SLOW_RESTART_THRESHOLD`. It first waits for `AGENT_REPORT_DELAY`, because earlier reports
+    /// still show the old stream.
     fn finish_stream_rename(&self, permit: &Permit) -> ReconcileAction {
         let instance = &permit.instance;
         let streams = self.health.stream_reports(instance) == [Some(true); 2];

@@ -1,30 +1,33 @@
-//! What the leader does about the roles of services: first grants, failovers, switchovers, sync
-//! sets. `decide(view) -> Decision`, by state and hot facts.
+//! The Raft leader's reconciliation loop for service roles. From the replicated state and the
+//! agents' latest reports, it decides when to propose a first primary, a failover, a switchover or
+//! a new set of synchronous standbys.
 //!
-//! Every command it proposes is judged again by `apply` from the log alone: what is decided here by
-//! facts is only *when* to try (S6 and S7 do not rest on it). What it keeps between looks is manners:
-//! not to propose the same thing at each tick, and how long something has lasted. The one exception is the
-//! time of a hold (K6, K8), which `apply` cannot judge: see `out.rs`, `witnesses.rs` and `former.rs`.
+//! This module decides only *when* to try. The state machine validates every proposed command again
+//! from the Raft log alone, so the proven promotion (S6) and bounded data loss (S7) invariants do
+//! not depend on this code. Between passes, the leader remembers only how long conditions have
+//! lasted and what it has already proposed. The one exception is the wait for the end of a
+//! primary's failsafe mode, which the state machine cannot time. See the failsafe expiry (K6) and
+//! witness fencing (K8) rules, `obtain_fencing_proof` and `await_former_primary`.
 //!
-//! ```text
-//! no holder ── all reported ──> GrantFirst
-//!           └─ the former primary is not among them ──> FenceFormer ──> OutwaitFormer ──> as under any fence
-//!           └─ it follows an outside primary ── a takeover has begun ──> TakeOver
-//! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
-//!                  └─ the same during a freeze, or if the policy asks ──> HoldBack, AskFirst
-//!                  └─ the same if the primary still runs, and the loss is above the bound ──> AskFirst
-//!                  └─ streams ───────> ChangeSet
-//!                  └─ commits skip the sync set, or no longer do ──> RecordProtection
-//!                  └─ only another region is left ──> PlanFailover ──> AskPeople
-//! announced ── the primary has checkpointed ──> OpenFence(switchover); or CloseFence
-//!           └─ the policy awaits routers ──> CloseRoutes ── they have left, or time is up ──> the same
-//! fence open ── receipts ──> Cut, Fetch, AskPeople, LapseHold, BeginHook, GrantRole; or CloseFence, TakeOver
-//! granted ── promoted, standbys back ──> AdvanceOperation
-//! the archive has a timeline that a grant could use ──> SkipTimeline
-//! a cutover is open ── an agent is lost ──> GiveUp, or Grant after the swap
-//! work is open, or a stream has a former name ── the stop check ──> Permit ── done ──> Advance
-//! the primary's host shuts down ──> PlanSwitchover
-//! ```
+//! | Situation | Commands proposed |
+//! |---|---|
+//! | No primary, and all instances have reported | `GrantFirst` |
+//! | No primary, and the former primary does not report | `FenceFormer`, `OutwaitFormer`, then as for any fence |
+//! | A takeover from an external primary has begun | `TakeOver` |
+//! | The primary has failed, a candidate exists, and the policy allows a failover | `OpenFence` |
+//! | The same, but during a freeze window or if the policy requires approval | `HoldBack`, `AskFirst` |
+//! | The same, but the primary still runs and the loss would exceed the bound | `AskFirst` |
+//! | Candidates remain only in another region | `PlanFailover`, then `RequestApproval` |
+//! | Standbys start or stop streaming | `ChangeSet` |
+//! | Commits start or stop skipping the synchronous standbys | `RecordProtection` |
+//! | A switchover is announced | `OpenFence` after the primary's checkpoint, or `CloseFence` |
+//! | The same, and the policy waits for routers | first `CloseRoutes`, until the routers have left or time is up |
+//! | A fence is open, and acknowledgements arrive | `Cut`, `Fetch`, `RequestApproval`, `LapseHold`, `BeginHook`, `GrantRole`; or `CloseFence`, `TakeOver` |
+//! | The new primary is promoted, or its standbys are back | `AdvanceOperation` |
+//! | The archive has a timeline that a promotion could reuse | `SkipTimeline` |
+//! | An agent is lost during a cutover | `GiveUp`, or `Grant` after the data swap |
+//! | Maintenance is pending, or a replication stream has an outdated name | `Permit` if the instance can be stopped safely, then `Advance` |
+//! | The primary's host is shutting down | `PlanSwitchover` |
 
 mod approval_candidate;
 mod approval_requests;
@@ -84,147 +87,178 @@ use crate::spec::{EngineKind, ServiceSpec, TopologyKind};
 use crate::state::role::row::ServiceRole;
 use crate::time::{ClockReading, Micros};
 
-/// Stands between a verdict and its obstacle in a line of the report. `doctor` shows only the obstacle.
+/// Separator in a status line between the primary's diagnosis and the reason why no failover
+/// starts. `regent doctor` shows only the part after it.
 pub(super) const NO_FAILOVER: &str = "no failover: ";
 
-/// A command that was proposed and has not changed the row is proposed again after this long.
+/// Time after which the leader repeats a proposal that has not changed the service's role record.
 const PROPOSAL_RETRY_INTERVAL: Micros = Micros::from_ms(500);
-/// A leader looks at facts only after it has collected them for this long: relays repeat theirs at
-/// once, an agent reports when it attaches, and one whose node went with the old leader has had the whole
-/// election to come back. Silence means something by then; and it is never enough by itself, another
-/// instance has to miss the primary as well.
+/// How long a new Raft leader collects agent reports before it treats a missing report as a sign of
+/// failure.
+///
+/// This is enough, because other coordinators resend their reports at once, and an agent reports as
+/// soon as it connects. An agent that was connected to the failed leader has also had the whole
+/// election to reconnect. Even then, silence alone never causes a failover: another instance must
+/// also fail to reach the primary.
 pub const REPORT_COLLECTION_TIME: Micros = Micros::from_ms(300);
 
-/// The leader's memory between looks. A new leader begins without it, and only waits longer.
+/// Decides which role commands the Raft leader proposes, and keeps the leader's timers between
+/// passes. This state is not replicated. A new leader starts without it, which only makes it wait
+/// longer.
 #[derive(Clone, Debug, Default)]
 pub struct RoleDecider {
     term: Option<u64>,
     leader_since: ClockReading,
     services: BTreeMap<ServiceName, Box<ServiceMemory>>,
     queue: queue::ReconcileQueue,
-    /// The timeout of this node's fence hook in milliseconds; `None`: it has none.
+    /// Timeout of this coordinator's fence hook in milliseconds, or `None` if it has no fence hook.
     fence_hook_timeout_ms: Option<u64>,
 }
 
-/// What is remembered of one service.
+/// The timers and observations that the Raft leader keeps in memory for one service between
+/// reconcile passes.
 #[derive(Clone, Debug, Default)]
 struct ServiceMemory {
-    /// The service needs no look until this is over.
+    /// Set while the service is idle and its reconcile passes can be skipped.
     idle_period: Option<idle::IdlePeriod>,
-    /// Its place in the queue of looks.
+    /// When the next reconcile pass is due, in microseconds of the boot clock. This is the
+    /// service's key in the queue.
     due_us: u64,
-    /// It does not rest, and nothing suggests that it needs a role change.
+    /// True if the service is not idle, but has nothing to propose and shows no sign of needing a
+    /// role change.
     is_only_waiting: bool,
-    /// When its agents were last called.
+    /// When the leader last sent a wake-up call to the service's idle agents.
     last_wake_up: Option<ClockReading>,
-    /// The row's revision and instant of the last proposal.
+    /// The revision of the role record when the leader last proposed a command, and the time of
+    /// that proposal.
     last_proposal: Option<(Revision, ClockReading)>,
-    /// The same for upkeep, whose pace must not delay a fence.
+    /// The revision of the role record at the last maintenance proposal, and the time of that
+    /// proposal. It is tracked separately so that the retry interval for maintenance cannot delay a
+    /// failover.
     last_maintenance_proposal: Option<(Revision, ClockReading)>,
-    /// Since when the row has been as it is.
+    /// The current revision of the role record, and when this leader first saw it.
     role_unchanged_since: Option<(Revision, ClockReading)>,
-    /// The shape of the last thing said, so that it is said once.
+    /// The last status line with its numbers masked, used to avoid logging the same message
+    /// repeatedly.
     last_line_pattern: String,
-    /// Members that do not stream, and since when.
+    /// The synchronous standbys that are not streaming, and since when.
     absent_sync_standbys: BTreeMap<crate::id::InstanceName, ClockReading>,
-    /// When this leader first saw the fence that is open.
+    /// The open fence, and when this leader first saw it.
     fence_since: Option<(Revision, ClockReading)>,
-    /// When this leader first saw its standbys told to detach: at once, or after a resignation.
+    /// The open fence, and when this leader first saw that the standbys were told to detach. That
+    /// happens at once in a failover, and after the primary's clean shutdown in a switchover.
     detach_since: Option<(Revision, ClockReading)>,
-    /// The fetch of that fence.
+    /// Progress of the candidate in fetching missing WAL from another instance during the open
+    /// fence.
     wal_fetch: Option<fetch::WalFetchProgress>,
-    /// The newest grant, until its promotion is recorded.
+    /// The promotion in progress, from the choice of the new primary until the promotion is
+    /// recorded.
     promotion_attempt: Option<promotion::PromotionAttempt>,
-    /// Since when the primary is said to be stopped in order.
+    /// Since when the primary's agent has reported a clean shutdown.
     stopped_since: Option<ClockReading>,
-    /// Since when the primary is on its way up or down, and serves no client.
+    /// Since when the primary has been starting up or shutting down, and therefore serving no
+    /// clients.
     in_transition_since: Option<ClockReading>,
-    /// What the last look found of the primary.
+    /// The diagnosis of the primary in the last reconcile pass.
     last_verdict: Option<verdict::PrimaryVerdict>,
-    /// The last line named an alarm or a wait. `explain` shows that line until another one replaces it.
+    /// True if the last status line reported an alarm or a wait. `regent explain` shows that line
+    /// until another one replaces it.
     is_waiting: bool,
-    /// The last line said that no action is pending, and named these standbys as missing.
+    /// Set if the last status line said that no action is pending. It holds the standbys which that
+    /// line listed as missing.
     idle_line_standbys: Option<Vec<String>>,
-    /// Since when no standby reaches it.
+    /// Since when no standby has been able to reach the primary.
     isolated_since: Option<ClockReading>,
-    /// Whether another primary would have the standbys that this one lacks.
+    /// Assessment of whether a new primary would have the standbys that the current primary lacks.
     failover_outlook: futile_failover::FailoverOutlook,
-    /// Standbys that run and do not stream, and since when.
+    /// The standbys that are running but not streaming, and since when.
     not_streaming_since: BTreeMap<crate::id::InstanceName, ClockReading>,
-    /// Where the primary's WAL ended, for the ages of other regions.
+    /// Recent WAL positions of the primary, used to measure how far other regions lag in time.
     primary_wal_history: rpo::WalEndSamples,
-    /// Since when a failover is called for, and none could be begun.
+    /// Since when a failover has been needed but could not be started.
     failover_blocked_since: Option<ClockReading>,
-    /// When this leader first saw the promotion whose repair goes on.
+    /// The latest promotion, and when this leader first saw it. This times the repair phase, in
+    /// which the standbys rejoin.
     repair_since: Option<(Revision, ClockReading)>,
-    /// When this leader first saw the switchover that is announced.
+    /// The announced switchover, and when this leader first saw it.
     switchover_since: Option<(Revision, ClockReading)>,
-    /// Where the primary's WAL ended in the last second of that switchover.
+    /// The primary's WAL positions during the last second, used to tell whether the standbys have
+    /// caught up for the announced switchover.
     catch_up_targets: catch_up::RecentPrimaryLsns,
-    /// Since when one of them is not heard.
+    /// Since when a standby that the announced switchover waits for has not been reporting or
+    /// streaming.
     standby_missing_since: Option<ClockReading>,
-    /// When this leader first saw its routes closed.
+    /// The announced switchover, and when this leader first saw that it had closed the routes.
     drain_since: Option<(Revision, ClockReading)>,
-    /// When this leader first saw the takeover from an outside primary.
+    /// The takeover from an external primary, and when this leader first saw it.
     takeover_since: Option<(Revision, ClockReading)>,
-    /// The receipts of a fence without a holder.
+    /// The standbys that have detached from a missing former primary, and since when.
     detached: Option<former_primary::DetachTimer>,
-    /// The incarnation in which an instance accepted writes before the first grant, and that instance.
+    /// The cluster incarnation and name of an instance that was seen accepting writes before a
+    /// primary was chosen in that incarnation.
     observed_writer: Option<(u64, crate::id::InstanceName)>,
     maintenance: maintenance::MaintenanceTracker,
-    /// The faults of relays.
+    /// Failures of the standbys that serve as relays for cascading replication.
     relays: relays::RelayHistory,
-    /// When this leader first saw the last renewal of the primary.
+    /// The primary's last lease renewal, and when this leader first saw it.
     last_renewal_seen: Option<(crate::command::ExpiredSession, ClockReading)>,
-    /// Where the WAL of each witness of a hold ends, and since when this leader knows that.
+    /// The WAL position of each standby that witnesses the primary's failsafe mode, and since when
+    /// this leader has known that position.
     witness_positions: witnesses::WitnessFlushTimes,
-    /// When it first saw the newest call of the fence hook running, or ended.
+    /// The newest call of the fence hook, and when this leader first saw it in its current state
+    /// (running or finished).
     fence_hook_call: Option<((Revision, bool), ClockReading)>,
-    /// Since when the candidate of the open approval request is unavailable.
+    /// Since when the candidate of the open approval request has been unavailable.
     candidate_unavailable_since: Option<ClockReading>,
-    /// Since when the primary is well again, after a failover was denied during a freeze.
+    /// Since when the primary has been healthy again, after a failover was denied during a freeze
+    /// window.
     healthy_since: Option<ClockReading>,
-    /// When this leader first saw the present stage of the open cutover.
+    /// The open cutover with its current phase, and when this leader first saw that phase.
     cutover_phase_since: Option<((Revision, crate::cutover::CutoverPhase), ClockReading)>,
 }
 
-/// One service at one look.
+/// The context of one reconcile pass over one service, in which the Raft leader decides what to
+/// propose next.
 struct ReconcilePass<'a> {
     view: &'a LeaderView<'a>,
     name: &'a ServiceName,
     spec: &'a ServiceSpec,
     role: &'a ServiceRole,
-    /// Whether this leader has collected facts for long enough to read silence.
+    /// True if this leader has collected agent reports for long enough to treat a missing report as
+    /// a sign of failure.
     has_collected_reports: bool,
-    /// What is silent anywhere, counted when it is asked for.
+    /// The unreachable zones across all services. They are computed on first use.
     unreachable_zones: &'a OnceCell<zone_outage::ZoneReachability>,
     memory: &'a mut ServiceMemory,
     fence_hook_timeout_ms: Option<u64>,
 }
 
-/// What a look comes to.
+/// The outcome of a reconcile pass for one service.
 enum ReconcileAction {
-    /// Propose this.
+    /// Propose this command, and log the text as the reason.
     Do(StateCommand, String),
-    /// Nothing, and why.
+    /// Propose nothing. The text describes the problem or what the leader is waiting for.
     Wait(String),
-    /// Nothing, as it should be.
+    /// Nothing needs to be done.
     Fine,
 }
 
 impl RoleDecider {
-    /// The decider of a node whose fence hook has this timeout; `None`: it has no such hook.
+    /// Creates a decider for a coordinator whose fence hook has the given timeout. `None` means
+    /// that it has no fence hook.
     pub fn with_fence_hook(timeout_ms: Option<u64>) -> Self {
         Self { fence_hook_timeout_ms: timeout_ms, ..Self::default() }
     }
 
-    /// What to propose now, at most one command per service. It reads the rows of each service.
+    /// Returns the commands to propose now, at most one per service. It reads the records of every
+    /// service.
     pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         self.decide_incrementally(view, ChangedServices::All)
     }
 
-    /// The same, for a caller that knows which rows have changed since its last call. It reads only those
-    /// services, and those with news or at the end of their rest.
+    /// Returns the commands to propose now, given which records have changed since the last call.
+    /// Unlike `decide`, it reads only the services that changed, have new agent reports, or are due
+    /// for another pass.
     pub fn decide_incrementally(
         &mut self,
         view: &LeaderView<'_>,
@@ -273,8 +307,12 @@ impl RoleDecider {
         decision
     }
 
-    /// Whether this leader may read silence. It need not wait [`FACTS_AFTER`] for the agent of a primary that
-    /// each standby has given up: only for the time that any agent gets to reconnect.
+    /// Returns true if this leader has been in office long enough to treat a missing report as a
+    /// sign of failure.
+    ///
+    /// The wait is normally `REPORT_COLLECTION_TIME`. If every standby has already given up on
+    /// reaching the primary, the leader waits only as long as any agent gets to reconnect. The
+    /// result is always false while this coordinator's clock disagrees with the others.
     fn has_collected_reports(
         &self,
         view: &LeaderView<'_>,
@@ -296,7 +334,8 @@ impl RoleDecider {
                 is_given_up,
             )
         };
-        // A restart in place looks the same to the standbys.
+        // To the standbys, a planned restart of the primary looks like a failure, so do not shorten
+        // the wait during maintenance.
         let is_meant =
             || view.state.maintenance().get(&spec.name).is_some_and(|it| it.permit.is_some());
         let led = view.now.since(self.leader_since);
@@ -309,6 +348,8 @@ impl RoleDecider {
 }
 
 impl ReconcilePass<'_> {
+    /// Runs the pass, and adds its command, status line and wake-up call to `decision`. Repeated
+    /// proposals are rate-limited, and repeated status lines are dropped.
     fn reconcile(
         mut self,
         seen: idle::ReconcileInputVersions,
@@ -372,8 +413,9 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// The line that ends a wait; empty: the last one still holds. It must not read as "all is well"
-    /// beside a dead standby.
+    /// Returns the status line that says that no action is pending, or an empty string if the last
+    /// such line is still accurate. The line lists missing standbys, so that it does not suggest
+    /// that all is well while a standby is down.
     fn idle_status_line(&mut self) -> String {
         const IDLE: &str = "the leader has no action pending";
         let away: Vec<_> = self.missing_standbys().into_iter().map(str::to_owned).collect();
@@ -389,7 +431,8 @@ impl ReconcilePass<'_> {
         line
     }
 
-    /// Notes since when things are as they are.
+    /// Updates the timers that track how long the primary has been stopped, starting or stopping,
+    /// or promoted.
     fn update_primary_timers(&mut self) {
         let now = self.view.now;
         let fact = self
@@ -410,7 +453,7 @@ impl ReconcilePass<'_> {
             Some(_) => {
                 self.memory.in_transition_since.get_or_insert(now);
             }
-            // A silent instance says nothing about that.
+            // Without a recent report the primary's state is unknown, so leave the timer unchanged.
             None => {}
         }
         match (&self.role.promoted, self.memory.repair_since) {
@@ -421,6 +464,7 @@ impl ReconcilePass<'_> {
         }
     }
 
+    /// Chooses the service's next action, trying the most urgent concerns first.
     fn next_action(&mut self) -> ReconcileAction {
         self.update_primary_timers();
         self.memory.last_verdict = None;
@@ -481,7 +525,8 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// After a restore or a recovery the epoch is of a life that is over (G).
+    /// Returns true if the service's epoch belongs to an earlier cluster incarnation, as it does
+    /// after the coordinators were restored or recovered.
     fn has_pre_restore_epoch(&self) -> bool {
         self.role.epoch.incarnation != self.view.state.incarnation().counter
     }
@@ -490,14 +535,14 @@ impl ReconcilePass<'_> {
         self.role.engine(self.spec, self.view.state.feature_level())
     }
 
-    /// How long the row has been as it is, for this leader.
+    /// Returns how long this leader has seen the service's role record unchanged.
     fn role_unchanged_for(&self) -> Micros {
         self.memory.role_unchanged_since.map_or(Micros(0), |(_, at)| self.view.now.since(at))
     }
 }
 
-/// A text without its numbers: two lines of one shape say the same thing, a little later. Digits in
-/// a name stay, so that `db1` and `db2` are two.
+/// Replaces each number in `text` with `#`, so that status lines that differ only in their figures
+/// compare equal. Digits inside a name are kept, so `db1` and `db2` remain different.
 fn mask_numbers(text: &str) -> String {
     let part_of_word = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
     let mut shape = String::with_capacity(text.len());

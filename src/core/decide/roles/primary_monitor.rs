@@ -1,4 +1,9 @@
-//! A holder without a fence: whether to open one, and whether its operation is over.
+//! The Raft leader's decisions for a service that has a primary and no failover or switchover in
+//! its fencing phase.
+//!
+//! The leader diagnoses the primary, and starts a failover if the verdict calls for one and nothing
+//! prevents it, such as a pause or too many recent failovers. If the primary is healthy, the leader
+//! advances a planned switchover, or finishes the last operation once the standbys stream again.
 
 use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
 use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
@@ -10,10 +15,13 @@ use crate::spec::{EngineKind, ReplicationMode};
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::Micros;
 
-/// An operation is over after this long, even if standbys are still missing; `explain` names those.
+/// Longest time for which an operation waits for the standbys to stream from the new primary. The
+/// operation then finishes without them, and `explain` lists the missing standbys.
 const REPAIR_WITHIN: Micros = Micros::from_ms(120_000);
 
 impl ReconcilePass<'_> {
+    /// Diagnoses the primary and returns the next action: start a failover, wait, or continue a
+    /// planned switchover or the last operation.
     pub(super) fn monitor_primary(&mut self) -> ReconcileAction {
         let Some(holder) = &self.role.holder else { return ReconcileAction::Fine };
         if !self.has_collected_reports {
@@ -53,9 +61,10 @@ impl ReconcilePass<'_> {
         }
         self.memory.failover_blocked_since = None;
         match self.prepare_switchover() {
-            // The primary serves during the checkpoint, so its sync set still follows the standbys
-            // that stream. Otherwise a lost member would block writes until the checkpoint is over.
-            // A primary that cannot serve never begins the checkpoint, so the wait would not end.
+            // The primary keeps serving during the switchover's checkpoint, so its set of
+            // synchronous standbys must still be adjusted to the standbys that stream. Otherwise a
+            // lost synchronous standby would block writes until the checkpoint ends. A primary that
+            // cannot serve never begins the checkpoint, so that wait could last forever.
             Some(ReconcileAction::Wait(text)) => match self.reconcile_sync_set() {
                 ReconcileAction::Fine => ReconcileAction::Wait(text),
                 verdict => verdict,
@@ -65,8 +74,11 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// A program need not have a port that standbys could probe, so its silence counts from its lapse. No
-    /// other copy could start before that anyway.
+    /// Treats the primary of an `Exec` service (an arbitrary program) as silent once its lease has
+    /// expired, even though too few observers confirm the failure.
+    ///
+    /// Such a program may have no port that the standbys could probe. Waiting for the lease expiry
+    /// costs nothing, because no other copy of the program could start earlier.
     fn check_unobserved_program(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let is_unheard = finding.verdict == PrimaryVerdict::NotEnoughObservers;
         match is_unheard && self.is_lease_expiry_final() && self.engine() == EngineKind::Exec {
@@ -78,8 +90,12 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// A lapse is final where it proves something (E2). An agent that came back under another
-    /// session reports, but its instance may serve nothing before a new grant.
+    /// Changes the verdict to `PrimaryStalled` if the primary's lease has expired and that expiry
+    /// counts as proof of fencing.
+    ///
+    /// Such an expiry is final, under the agent takeover rule (E2). The agent may be reporting
+    /// again in a new session, but its instance must not serve clients until the Raft log makes it
+    /// the primary again.
     fn check_lease_expiry(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         if !self.is_lease_expiry_final() {
             return finding;
@@ -88,8 +104,9 @@ impl ReconcilePass<'_> {
         PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why }
     }
 
-    /// The primary comes up or goes down, and serves no client meanwhile (E4). The policy's
-    /// `restart_grace_ms` bounds this, as it bounds a stop.
+    /// Changes a healthy verdict while the primary is starting or stopping, because it serves no
+    /// clients then (the in-place restart rule, E4). The verdict is `PrimaryRestarting` for the
+    /// policy's `restart_grace_ms`, and `PrimaryStalled` afterwards.
     fn check_restart_grace(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let (Some(since), PrimaryVerdict::Healthy) =
             (self.memory.in_transition_since, finding.verdict)
@@ -110,7 +127,9 @@ impl ReconcilePass<'_> {
         PrimaryDiagnosis { verdict, reason: why }
     }
 
-    /// Records in the log whether the primary's commits wait for its sync set, if that has changed.
+    /// Returns the action that records in the Raft log whether all of the primary's commits wait
+    /// for its synchronous standbys. Returns `None` if the log is up to date, or does not track
+    /// this for the service.
     pub(super) fn record_commit_protection(&self) -> Option<ReconcileAction> {
         let primary = self.role.holder.as_ref().filter(|_| self.role.fence.is_none())?;
         let are_protected = self.view.facts.commits_wait(self.name, primary)?;
@@ -127,8 +146,9 @@ impl ReconcilePass<'_> {
         Some(ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text.to_string()))
     }
 
-    /// S2 is promised only for commits that wait for the set. While a setting lowers that,
-    /// operators are told so loudly (protocol.md D, `report`).
+    /// Warns operators, with the verdict `SyncSetTampered`, while a setting lets commits return
+    /// without waiting for the synchronous standbys. The commit durability guarantee (S2) does not
+    /// cover such commits, so a failover may lose them.
     pub(super) fn check_sync_tampering(&mut self) -> ReconcileAction {
         let holder = self.role.holder.as_ref();
         let fact = holder.and_then(|holder| self.view.facts.latest_report(self.name, holder));
@@ -142,8 +162,9 @@ impl ReconcilePass<'_> {
         ReconcileAction::Wait(format!("{what}: {found}; a failover may lose such commits"))
     }
 
-    /// After a clean shutdown the primary has time to come back. Then a failover begins
-    /// (E5).
+    /// Gives a primary that was shut down cleanly `restart_grace_ms` to come back. After that, the
+    /// verdict becomes `PrimaryProcessDead`, which calls for a failover. For longer maintenance,
+    /// operators pause the service (the maintenance pause rule, E5).
     fn check_clean_shutdown(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let Some(holder) = &self.role.holder else { return finding };
         let Some(fact) = self.view.facts.latest_report(self.name, holder) else { return finding };
@@ -156,6 +177,9 @@ impl ReconcilePass<'_> {
         PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryProcessDead, reason: why }
     }
 
+    /// Starts a failover by proposing to fence the primary. Waits, or requests an approval, instead
+    /// if the service is paused, the policy forbids an automatic failover now, or the failover
+    /// could not succeed.
     fn start_failover(&mut self, finding: PrimaryDiagnosis) -> ReconcileAction {
         let what = format!("{}: {}", finding.verdict, finding.reason);
         if self.role.paused.is_some() {
@@ -164,9 +188,11 @@ impl ReconcilePass<'_> {
         if let Some(action) = self.announce_cross_region_failover(&finding) {
             return action;
         }
-        // If the primary has never promoted, the earlier failover goes on. That is no flap.
+        // If the primary never completed its promotion, this failover only continues the previous
+        // one, and does not count as flapping.
         let flaps = self.flap_control_blocker().filter(|_| self.role.promoted.is_some());
-        // Flap control leaves a failover to people, and so does a policy that asks.
+        // Flap control leaves the decision to an operator. A policy that requires approval does the
+        // same, so it needs no additional wait here.
         let held = flaps.or_else(|| self.overload_blocker(&finding));
         if let Some(why) = held.filter(|_| !self.policy_requires_approval()) {
             return ReconcileAction::Wait(format!("{what}; {why}"));
@@ -200,7 +226,8 @@ impl ReconcilePass<'_> {
         ReconcileAction::Do(command, format!("{what}; starting a failover"))
     }
 
-    /// The newest operation: verified and repaired?
+    /// Finishes the service's newest operation if it is in the repair phase, and all standbys
+    /// stream from the primary again or `REPAIR_WITHIN` has passed.
     fn finish_repaired_operation(&self) -> ReconcileAction {
         let Some(id) = self.role.operation else { return ReconcileAction::Fine };
         let key = (self.name.clone(), id);
@@ -217,7 +244,8 @@ impl ReconcilePass<'_> {
         if !away.is_empty() && !over {
             return ReconcileAction::Fine;
         }
-        // The look reports this last, because work for the set and the standbys goes first.
+        // The reconcile pass reports the wait for routers last, so that the wait does not delay
+        // work on the standbys and on the set of synchronous standbys.
         if self.pending_route_adoption().is_some() {
             return ReconcileAction::Fine;
         }
@@ -236,7 +264,7 @@ impl ReconcilePass<'_> {
         )
     }
 
-    /// The standbys that do not report a stream from the primary.
+    /// Returns the names of the standbys that do not report that they replicate from the primary.
     pub(super) fn missing_standbys(&self) -> Vec<&str> {
         let all = self.spec.instances.iter().map(|one| &one.name);
         all.filter(|name| {
@@ -246,6 +274,8 @@ impl ReconcilePass<'_> {
         .collect()
     }
 
+    /// True if the instance has recently reported that it is a standby, and either replays with a
+    /// delay or streams from the primary, directly or through a cascading standby.
     fn is_standby_replicating(&self, name: &crate::id::InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
         fact.is_some_and(|fact| {

@@ -1,11 +1,13 @@
-//! Between a grant and its first commit: when the candidate is replaced.
+//! Supervises a newly chosen primary until its first commit, and decides when to replace it with
+//! another candidate.
 //!
-//! A fence kills each server that is starting, and its recovery begins again. With a fixed timeout a
-//! recovery that needs longer would never end. So the timeout does not run during a recovery that the first
-//! commit waits for.
+//! Fencing kills every server that is starting, which restarts its recovery. With a fixed timeout,
+//! a recovery that needs longer would never finish. The timeout therefore does not run during a
+//! recovery that the first commit is waiting for.
 //!
-//! On an overloaded host a candidate is also silent or late without being dead, and each fence adds crash
-//! recoveries to the load. So both limits grow with each grant that has failed since the last promotion.
+//! On an overloaded host, a candidate can also be slow or unresponsive without being dead, and each
+//! failover adds crash recoveries to the load. The limits for both cases therefore grow with each
+//! attempt that has failed since the last successful promotion.
 
 use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
 use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
@@ -17,37 +19,44 @@ use crate::role::observe::{Observation, ServerRunState};
 use crate::spec::EngineKind;
 use crate::time::{ClockReading, Micros};
 
-/// A candidate that makes no progress for this long is replaced. A promotion takes tens of milliseconds.
+/// A candidate whose promotion makes no progress for this long is replaced. A promotion normally
+/// takes tens of milliseconds.
 const PROMOTION_TIMEOUT: Micros = Micros::from_ms(15_000);
-/// How much longer than usual a candidate may be silent, and by which factor its promotion may be slower, by
-/// the number of failed grants directly before its own. The last pair applies to all further ones.
+/// Backoff for a candidate, indexed by the number of consecutive failed promotions before its own.
+/// Each pair gives the extra milliseconds for which it may be unresponsive, and the multiplier for
+/// `PROMOTION_TIMEOUT`. The last pair applies to all further attempts.
 const PROMOTION_BACKOFF: [(u64, u64); 5] = [(0, 1), (600, 1), (1_800, 2), (4_200, 2), (9_000, 4)];
-/// How long the candidate's own start may take, by the number of its grants in a row. A start may hang, so
-/// each attempt has a bound. The last one holds for all further attempts.
+/// Milliseconds for which a candidate's own startup counts as progress, indexed by its consecutive
+/// earlier attempts, plus one if there is no alternative candidate. Every attempt has a limit
+/// because a startup may hang. The last value applies to all further attempts.
 const STARTUP_TIMEOUTS_MS: [u64; 5] = [0, 60_000, 300_000, 1_800_000, 14_400_000];
-/// An instance with one of these makes no progress.
+/// Conditions which show that an instance's startup or clone is failing, and so does not count as
+/// progress.
 const STARTUP_FAILURE_CONDITIONS: [ConditionKind; 2] =
     [ConditionKind::StartsFail, ConditionKind::CopyFailed];
 
-/// A grant whose first commit has not returned.
+/// Progress of a newly chosen primary whose first commit has not completed yet.
 #[derive(Clone, Debug)]
 pub(super) struct PromotionAttempt {
     epoch: Epoch,
+    /// The instance that is being promoted.
     candidate: InstanceName,
-    /// So many grants to the same instance have come to nothing, directly before this one.
+    /// Number of consecutive failed attempts to promote the same instance, immediately before this
+    /// one.
     retry_count: usize,
-    /// When this leader first saw the grant.
+    /// When this Raft leader first saw that the instance was chosen as primary.
     started_at: ClockReading,
-    /// The last sign of progress.
+    /// When the promotion last showed progress.
     last_progress_at: ClockReading,
-    /// Since when the verdict has been a silence.
+    /// When the candidate became unresponsive, or `None` if it is responding.
     silent_since: Option<ClockReading>,
-    /// The server has left recovery.
+    /// True once the server has left recovery.
     has_left_recovery: bool,
 }
 
 impl<'l> ReconcilePass<'l> {
-    /// Keeps the attempt up to date.
+    /// Updates the progress record of the promotion in progress, or clears it once the promotion
+    /// has succeeded.
     pub(super) fn track_promotion_attempt(&mut self) {
         if self.role.promoted.is_some() {
             self.memory.promotion_attempt = None;
@@ -81,7 +90,9 @@ impl<'l> ReconcilePass<'l> {
         self.memory.promotion_attempt = Some(attempt);
     }
 
-    /// Between the grant and the promotion nothing serves; only silence and time count.
+    /// Adjusts the health `finding` of a candidate whose promotion has not finished. Such a
+    /// candidate is not expected to serve clients yet, so it counts as failed mainly if it is
+    /// unresponsive or makes no progress for too long.
     pub(super) fn assess_pending_promotion(
         &mut self,
         finding: PrimaryDiagnosis,
@@ -108,7 +119,9 @@ impl<'l> ReconcilePass<'l> {
             .map(|it| self.view.now.since(it.last_progress_at));
         let idle =
             idle.map_or(self.role_unchanged_for(), |idle| idle.min(self.role_unchanged_for()));
-        // A first grant has no limit, because its standbys may be cloned first. That ends if it cannot start.
+        // The first primary of a PostgreSQL service has no time limit, because its standbys may
+        // have to be cloned first. The limit does apply if it fails to start while a standby is
+        // running.
         let has_limit = self.role.operation.is_some()
             || self.engine() != EngineKind::Postgres
             || self.fails_while_standby_runs();
@@ -121,8 +134,9 @@ impl<'l> ReconcilePass<'l> {
         PrimaryDiagnosis { verdict: PrimaryVerdict::Healthy, reason: finding.reason }
     }
 
-    /// The grants in a row, before the present one, that no promotion has followed. They are counted in the
-    /// log, because overloaded coordinators also change their leader.
+    /// Returns the number of consecutive failed promotion attempts before the current one. They are
+    /// counted in the Raft log instead of in memory, because overload also causes the Raft leader
+    /// to change.
     fn failed_grant_count(&self) -> usize {
         let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
         let earlier = rows.filter(|row| row.epoch.is_some_and(|epoch| epoch < self.role.epoch));
@@ -131,8 +145,9 @@ impl<'l> ReconcilePass<'l> {
             .count()
     }
 
-    /// Whether all other instances find the candidate's port closed, which no overload explains. A server
-    /// behind a driver listens only after its promotion.
+    /// Returns true if all other instances find the candidate's port closed, which overload cannot
+    /// explain. This applies only to PostgreSQL, because a driver-managed server listens only after
+    /// its promotion.
     fn refuses_connections(&self) -> bool {
         let (facts, now) = (self.view.facts, self.view.now);
         let refuses = |holder| {
@@ -143,7 +158,9 @@ impl<'l> ReconcilePass<'l> {
         self.engine() == EngineKind::Postgres && self.role.holder.as_ref().is_some_and(refuses)
     }
 
-    /// N2: a server behind a driver never starts under its grant.
+    /// Returns true if a driver-managed candidate is down after learning that it was chosen as
+    /// primary. Under the single-use grant rule (N2), it cannot be restarted as primary, because a
+    /// restart may lose its data.
     fn is_driver_candidate_down(&self) -> bool {
         let own = self.role.holder.as_ref().and_then(|holder| self.fresh_observation(holder));
         self.engine() == EngineKind::Driver
@@ -153,6 +170,7 @@ impl<'l> ReconcilePass<'l> {
             })
     }
 
+    /// Returns true if the candidate fails to start while some instance is running as a standby.
     fn fails_while_standby_runs(&self) -> bool {
         let own = self.role.holder.as_ref().and_then(|holder| self.fresh_observation(holder));
         let mut all =
@@ -161,7 +179,8 @@ impl<'l> ReconcilePass<'l> {
             && all.any(|seen| seen.run_state == ServerRunState::Standby)
     }
 
-    /// Tells people why a late candidate is not replaced.
+    /// Explains to operators why an overdue promotion causes no failover: its first commit is
+    /// waiting for a recovery that a failover would restart.
     pub(super) fn report_awaited_recovery(&mut self) -> ReconcileAction {
         let attempt = self.memory.promotion_attempt.as_ref();
         let late = attempt.filter(|it| self.view.now.since(it.started_at) >= PROMOTION_TIMEOUT);
@@ -178,7 +197,9 @@ impl<'l> ReconcilePass<'l> {
         ReconcileAction::Wait(text)
     }
 
-    /// The instance whose recovery the first commit waits for, if that wait is the best way on.
+    /// Returns the instance whose recovery the first commit is waiting for: the candidate itself or
+    /// one of its synchronous standbys. Returns `None` if there is no such recovery, or it is not
+    /// worth waiting for.
     fn recovering_instance(&self, attempt: &PromotionAttempt) -> Option<&'l InstanceName> {
         let holder = self.role.holder.as_ref()?;
         let own = self.fresh_observation(holder)?;
@@ -186,7 +207,8 @@ impl<'l> ReconcilePass<'l> {
             return self.recovering_sync_standby(holder, own);
         }
         let mut others = self.spec.instances.iter().filter(|one| one.name != *holder);
-        // A program would start as slowly on any other host.
+        // A program without data would start just as slowly on any other host, so treat it as
+        // having no alternative candidate.
         let is_alone =
             self.engine() == EngineKind::Exec || !others.any(|one| self.could_take_over(one));
         let tries =
@@ -196,7 +218,8 @@ impl<'l> ReconcilePass<'l> {
         (is_recovering(own) && self.view.now.since(attempt.started_at) < within).then_some(holder)
     }
 
-    /// A healthy primary lacks a standby, and one that reaches it is on its way.
+    /// Returns a synchronous standby that is still starting or being rebuilt and has not failed to
+    /// reach the primary, if the primary is healthy but has too few streaming standbys.
     fn recovering_sync_standby(
         &self,
         holder: &InstanceName,
@@ -215,12 +238,14 @@ impl<'l> ReconcilePass<'l> {
         members.find(|name| self.fresh_observation(name).is_some_and(is_recovering))
     }
 
+    /// Returns the latest observation from the instance's agent, or `None` if it is not recent.
     fn fresh_observation(&self, name: &InstanceName) -> Option<&'l Observation> {
         let fact = self.view.facts.latest_report(self.name, name)?;
         verdict::is_fresh(fact, self.view.now).then_some(&fact.observation)
     }
 }
 
+/// Returns true if the instance is starting or being rebuilt, and reports no failure in doing so.
 fn is_recovering(seen: &Observation) -> bool {
     matches!(seen.run_state, ServerRunState::Starting | ServerRunState::Rebuilding)
         && STARTUP_FAILURE_CONDITIONS.iter().all(|kind| seen.condition(*kind).is_none())

@@ -1,5 +1,8 @@
-//! The services that the leader looks at next: those whose rows have changed, those with news of an agent,
-//! and those whose rest is over. A look at one service costs the same in a fleet of any size.
+//! Schedules which services the Raft leader reconciles next.
+//!
+//! A service is due when its replicated state has changed, when one of its agents has reported
+//! something new, or when its polling interval has passed. The leader therefore does not scan all
+//! services, and reconciling one service costs the same in a fleet of any size.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,26 +12,31 @@ use crate::effect::{AppliedEntry, RowChange};
 use crate::id::ServiceName;
 use crate::time::{ClockReading, Micros};
 
-/// A node that does not lead takes no note, so this bounds what it collects.
+/// Maximum number of changed services that are tracked by name, before all services count as
+/// changed. This bounds memory on a Raft follower, which never consumes the set.
 const MAX_CHANGED_SERVICES: usize = 4_096;
 
-/// So many services may wait without a doubt before the leader looks at them less often.
+/// Number of services that may be waiting, with no sign that they need a failover, before the Raft
+/// leader starts to reconcile them less often.
 const WAITING_SERVICES_THRESHOLD: u64 = 40;
-/// With more, as after the loss of a node, each one adds this to the time between their looks.
+/// Each waiting service beyond `WAITING_SERVICES_THRESHOLD` adds this much to the polling interval
+/// of the waiting services. Many services wait at once after the loss of a coordinator, for
+/// example.
 const DELAY_PER_WAITING_SERVICE: Micros = Micros(1_000);
 
-/// The services whose rows have changed.
+/// The services whose replicated state has changed since they were last reconciled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ChangedServices {
-    /// Any may have.
+    /// Any service may have changed.
     #[default]
     All,
-    /// Only these.
+    /// Only the listed services have changed.
     Only(BTreeSet<ServiceName>),
 }
 
 impl ChangedServices {
-    /// An entry was applied.
+    /// Adds the services that an applied Raft log entry has changed. A change to the cluster or its
+    /// incarnation marks all services as changed.
     pub fn record_changes(&mut self, applied: &AppliedEntry) {
         for change in &applied.changes {
             let Self::Only(names) = self else { return };
@@ -40,44 +48,51 @@ impl ChangedServices {
         }
     }
 
-    /// Returns the services, and begins again with none.
+    /// Returns the changed services, and resets the set to empty.
     #[must_use]
     pub fn take(&mut self) -> Self {
         std::mem::replace(self, Self::Only(BTreeSet::new()))
     }
 }
 
+/// Schedule of the services to reconcile, with running totals over their last results.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReconcileQueue {
-    /// Each service that is led, by the boot time of its next look.
+    /// The services that the Raft leader manages, ordered by when their next reconcile pass is due,
+    /// in microseconds since boot.
     schedule: BTreeSet<(u64, ServiceName)>,
-    /// The count of news at the last look.
+    /// Value of the counter of new agent reports when the due services were last collected.
     last_report_counter: u64,
+    /// Number of services whose primary has each health verdict.
     verdict_counts: BTreeMap<PrimaryVerdict, u64>,
-    /// How many services have [`Memory::only_waits`].
+    /// Number of services that are not idle but show no sign of needing a failover (see
+    /// `ServiceMemory::is_only_waiting`).
     waiting_count: u64,
 }
 
 impl ReconcileQueue {
-    /// Whether so many services wait that the nodes are the likely cause (Q8).
+    /// Returns true if so many services are waiting that slow coordinators are the likely cause.
+    /// See the coordinator overload protection rule (Q8).
     pub(super) fn is_overloaded(&self) -> bool {
         self.waiting_count > WAITING_SERVICES_THRESHOLD
     }
 }
 
 impl RoleDecider {
-    /// The time until the next look is due, unless rows or facts change.
+    /// Returns the time until the next scheduled reconcile pass. A state change or a new agent
+    /// report can make one due earlier.
     pub fn time_to_next_pass(&self, now: ClockReading) -> Micros {
         let first = self.queue.schedule.first().map_or(0, |(due_us, _)| *due_us);
         Micros(first.saturating_sub(now.boottime_us))
     }
 
-    /// What the last look found of each primary.
+    /// Returns the health verdict of each primary, as of its service's last reconcile pass.
     pub fn verdicts(&self) -> impl Iterator<Item = PrimaryVerdict> + '_ {
         self.services.values().filter_map(|memory| memory.last_verdict)
     }
 
-    /// How many primaries have each verdict.
+    /// Returns the number of primaries with each health verdict, omitting verdicts that no primary
+    /// has.
     pub fn verdict_counts(&self) -> impl Iterator<Item = (PrimaryVerdict, u64)> + '_ {
         self.queue
             .verdict_counts
@@ -86,6 +101,8 @@ impl RoleDecider {
             .filter(|it| it.1 > 0)
     }
 
+    /// Returns the services to reconcile now: those that have changed, those with new agent
+    /// reports, and those whose scheduled time has come.
     pub(super) fn due_services(
         &mut self,
         view: &LeaderView<'_>,
@@ -106,6 +123,8 @@ impl RoleDecider {
         due
     }
 
+    /// Removes a service from the schedule and the totals, and returns the Raft leader's in-memory
+    /// state for it. An unknown service gets the default state.
     pub(super) fn dequeue(&mut self, name: &ServiceName) -> Box<ServiceMemory> {
         let Some((name, memory)) = self.services.remove_entry(name) else { return Box::default() };
         self.queue.schedule.remove(&(memory.due_us, name));
@@ -118,7 +137,9 @@ impl RoleDecider {
         memory
     }
 
-    /// Without the time of a look, the service waits for a change of its rows.
+    /// Stores a service's in-memory state again and schedules its next reconcile pass, counting
+    /// from `reconciled_at`. If that is `None`, no pass is scheduled, and the service waits for a
+    /// state change or a new report.
     pub(super) fn requeue(
         &mut self,
         name: ServiceName,

@@ -1,6 +1,8 @@
-//! The leader chooses the relay of each region, and replaces one that dies or lags (protocol.md D20).
+//! Chooses each region's relay: the standby from which the other standbys of that region stream.
+//! See the cascading replication rule (D20).
 //!
-//! No standby waits for this. An agent whose relay sends nothing returns to the primary by itself.
+//! The Raft leader replaces a relay that fails or lags. No standby depends on that decision,
+//! because an agent whose relay sends nothing reconnects to the primary automatically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +18,28 @@ use crate::role::observe::{Observation, ServerRunState};
 use crate::state::role::relays::RelayTopology;
 use crate::time::{ClockReading, Micros};
 
-/// A new relay gets its own stream within this time, and an agent restarts within it.
+/// A relay is replaced if it has not streamed directly from the primary for this long. That is
+/// enough time for a new relay to connect, or for its agent to restart.
 const RELAY_ABSENCE_TIMEOUT: Micros = Micros::from_ms(3_000);
+/// A relay is replaced if it has lagged for this long and another standby can take its place.
 const RELAY_LAG_TIMEOUT: Micros = Micros::from_ms(10_000);
+/// Replication lag, in milliseconds, from which a standby counts as lagging when relays are chosen.
 const LAG_THRESHOLD_MS: u64 = 5_000;
-/// A replaced relay is passed over for so long. On a line that is too slow, each relay lags.
+/// For this long, a replaced relay is chosen again only if it streams directly from the primary and
+/// keeps up. Otherwise the relays would keep alternating on a link that is too slow for any of
+/// them.
 const REPLACED_RELAY_COOLDOWN: Micros = Micros::from_ms(300_000);
 
+/// The Raft leader's in-memory record of a service's faulty and recently replaced relays.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RelayHistory {
-    /// Since when each relay has a fault.
+    /// When each faulty relay was first seen disconnected or lagging.
     faulty_since: BTreeMap<InstanceName, ClockReading>,
+    /// When each former relay was replaced.
     replaced_at: BTreeMap<InstanceName, ClockReading>,
 }
 
+/// Returns true if the instance is a standby whose stream has delivered a message recently.
 fn is_receiving_wal(seen: &Observation) -> bool {
     seen.run_state == ServerRunState::Standby
         && seen
@@ -39,6 +49,8 @@ fn is_receiving_wal(seen: &Observation) -> bool {
 }
 
 impl ServiceHealth<'_> {
+    /// Returns true if the observed standby lags too far behind the primary, in bytes or in time,
+    /// to be a good relay.
     fn lags_as_relay(&self, seen: &Observation) -> bool {
         self.fresh_report(self.primary).is_some_and(|primary| is_lagging(primary, Some(seen)))
             || seen.position.is_some_and(|at| self.behind_ms(at) >= LAG_THRESHOLD_MS)
@@ -46,6 +58,7 @@ impl ServiceHealth<'_> {
 }
 
 impl ReconcilePass<'_> {
+    /// Proposes a new set of relays if a region's relay should be added, replaced or removed.
     pub(super) fn reconcile_relays(&mut self) -> ReconcileAction {
         let Some((relays, reason)) = self.next_relay_set() else { return ReconcileAction::Fine };
         let names = Vec::from_iter(relays.iter().map(InstanceName::as_str)).join(", ");
@@ -57,7 +70,8 @@ impl ReconcilePass<'_> {
         ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text)
     }
 
-    /// One change of the relays, with its reason.
+    /// Returns the new set of relays and the reason for the change, or `None` if no change is due.
+    /// Relays are replaced one region at a time.
     fn next_relay_set(&mut self) -> Option<(BTreeSet<InstanceName>, Reason)> {
         let state = self.view.state;
         self.spec.policy.relays.filter(|_| self.has_collected_reports)?;
@@ -77,7 +91,8 @@ impl ReconcilePass<'_> {
             .filter(|it| it.run_state == ServerRunState::Primary)?;
         let chosen = BTreeSet::from_iter(chains.chosen_relays().cloned());
         self.memory.relays.faulty_since.retain(|it, _| chosen.contains(it));
-        // PostgreSQL synchronizes logical slots only to a standby that streams from the primary.
+        // PostgreSQL synchronizes logical failover slots only to a standby that streams directly
+        // from the primary, so such slots rule out relays.
         if primary.gauges.has_failover_slots {
             return (!chosen.is_empty())
                 .then(|| (BTreeSet::new(), reason!(relays_and_logical_slots)));
@@ -96,7 +111,8 @@ impl ReconcilePass<'_> {
         })
     }
 
-    /// `None`: the region keeps its relay, or stays without one.
+    /// Decides whether `region` should change its relay, which is currently `present`. Returns the
+    /// new relay (`None` to have no relay) with the reason, or `None` if nothing should change.
     fn choose_region_relay(
         &mut self,
         chains: RelayTopology<'_>,
@@ -118,7 +134,9 @@ impl ReconcilePass<'_> {
             let seen = health.fresh_report(name).filter(|it| is_receiving_wal(it) && count > 0)?;
             let (is_untried, keeps_up) =
                 (!replaced_at.contains_key(name), !health.lags_as_relay(seen));
-            // A standby behind a relay has yet to show that it reaches the primary.
+            // A recently replaced relay must first show that it streams directly from the primary
+            // and keeps up. Streaming through another relay does not prove that it can reach the
+            // primary.
             (is_untried || direct(name).is_some() && keeps_up)
                 .then_some(((keeps_up, count, is_untried, one.priority), std::cmp::Reverse(name)))
         });

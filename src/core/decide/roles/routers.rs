@@ -1,7 +1,8 @@
-//! How long an operation waits for the routers that follow the service's routes.
+//! Decides how long a switchover or failover waits for routers (load balancers, poolers and
+//! clients) to apply a route change.
 //!
-//! What they say is a courtesy to clients: one that says nothing, or lies, costs time or an error, and
-//! never a second primary.
+//! The wait only reduces client errors, and safety does not depend on it. A router that does not
+//! report, or reports wrongly, can cause a delay or a client error but never a second primary.
 
 use super::ReconcilePass;
 use crate::decide::facts::RouterProgress;
@@ -12,7 +13,8 @@ use crate::state::role::row::RoleOperation;
 use crate::time::Micros;
 
 impl ReconcilePass<'_> {
-    /// How long this leader has seen the routes of `row` closed; `None`: they are open.
+    /// Returns how long this Raft leader has seen the operation in its drain phase, during which
+    /// the routes to the primary are closed. Returns `None` in any other phase.
     pub(super) fn drain_duration(&mut self, id: Revision, row: &RoleOperation) -> Option<Micros> {
         if row.phase != RoleChangePhase::Drain {
             self.memory.drain_since = None;
@@ -29,7 +31,8 @@ impl ReconcilePass<'_> {
         Some(now.since(since))
     }
 
-    /// What is still waited for before the fence of `row`, whose routes are closed.
+    /// Returns a status message while a switchover must still wait for routers to stop using the
+    /// old primary, or `None` once fencing may begin.
     pub(super) fn pending_route_removal(
         &mut self,
         id: Revision,
@@ -40,7 +43,8 @@ impl ReconcilePass<'_> {
         self.router_wait_message(closed, drained)
     }
 
-    /// What is still waited for before the newest operation is called done: its routes are open.
+    /// Returns a status message while the latest operation must still wait for routers to start
+    /// using the new primary, or `None` if they do not delay its completion.
     pub(super) fn pending_route_adoption(&self) -> Option<String> {
         let (service, id) = (self.name.clone(), self.role.operation?);
         let row = self.view.state.operations().get(&(service, id))?;
@@ -51,6 +55,8 @@ impl ReconcilePass<'_> {
         self.router_wait_message(since, waited).filter(|_| is_open)
     }
 
+    /// Returns a status message while too few routers have applied the routes of `revision`.
+    /// Returns `None` once the policy's percentage is reached or its time limit has passed.
     fn router_wait_message(&self, revision: Revision, waited: Micros) -> Option<String> {
         let AwaitRouters { percent, within_ms } = self.spec.policy.await_routers;
         if percent == 0 || waited >= Micros::from_ms(within_ms) {

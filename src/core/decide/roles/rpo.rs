@@ -1,5 +1,8 @@
-//! How old the state of other regions is. A region that falls further behind than `rpo_ms` is reported before
-//! it is needed.
+//! Measures how far each remote region lags behind the primary, in time.
+//!
+//! The Raft leader samples where the primary's WAL ends. A region's lag is the age of the oldest
+//! sample that its most advanced standby has not reached. A lag above `rpo_ms` is reported, so that
+//! operators learn of it before they need to fail over to that region.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,14 +11,15 @@ use super::verdict::is_fresh;
 use crate::role::observe::Observation;
 use crate::time::{ClockReading, Micros};
 
-/// How finely ages are told: parts of the limit.
+/// Number of WAL samples per `rpo_ms`, which sets the resolution of the measured lag.
 const SAMPLES_PER_RPO: u64 = 16;
 
-/// Where the WAL of the primary ended, and when; the oldest first.
+/// Samples of the primary's end-of-WAL LSN, each with the time at which it was taken, oldest first.
 pub(super) type WalEndSamples = VecDeque<(u64, ClockReading)>;
 
 impl ReconcilePass<'_> {
-    /// The regions whose best standby is older than the policy wants, with its age in milliseconds.
+    /// Returns the remote regions whose most advanced standby lags by more than `rpo_ms`, each with
+    /// its lag in milliseconds.
     pub(super) fn regions_beyond_rpo(&mut self, primary: &Observation) -> Vec<(String, u64)> {
         let limit = self.spec.policy.placement.rpo_ms;
         let Some(head) = primary.position.filter(|_| limit > 0) else {
@@ -41,9 +45,12 @@ impl ReconcilePass<'_> {
         ages.filter(|(_, age)| *age > limit).collect()
     }
 
+    /// Records `head` as the end of the primary's WAL, if it has advanced and at least `each` has
+    /// passed since the last sample.
     fn sample_wal_end(&mut self, head: u64, each: Micros) {
         let (now, heads) = (self.view.now, &mut self.memory.primary_wal_history);
-        // A new primary has a history of its own.
+        // A lower LSN means a new primary with a different WAL history, to which the old samples do
+        // not apply.
         if heads.back().is_some_and(|(last, _)| *last > head) {
             heads.clear();
         }
@@ -51,7 +58,8 @@ impl ReconcilePass<'_> {
         if is_new {
             heads.push_back((head, now));
         }
-        // One more than the limit has parts: what is older is above it in any case.
+        // Keep enough samples to span about twice `rpo_ms`. A standby that is even further behind
+        // exceeds the limit anyway.
         while heads.len() > 2 * SAMPLES_PER_RPO as usize {
             heads.pop_front();
         }

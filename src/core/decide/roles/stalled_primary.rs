@@ -1,7 +1,9 @@
-//! A stalled primary that still runs is not fenced for a failover that needs approval (protocol.md H11).
+//! Keeps a stalled driver-managed primary running while its failover waits for approval. This is
+//! the stalled primary rule (H11).
 //!
-//! The fence would kill a server that may still recover, for example at the end of a long command, and
-//! writes would then wait for an operator. So the approval request comes first, and ends with the stall.
+//! Fencing would kill a server that may still recover, for example when a long command ends, and
+//! writes would then have to wait for an operator. The Raft leader therefore requests approval
+//! before it fences the primary, and withdraws the request if the stall ends.
 
 use std::cmp::Reverse;
 
@@ -20,16 +22,19 @@ use crate::state::role::announcement;
 use crate::state::role::row::Approval;
 use crate::state::version::EVIDENCE_LEVEL;
 
-/// Why a fence would not be followed by an automatic promotion.
+/// A reason why fencing the primary would not be followed by an automatic promotion.
 enum PromotionObstacle<'a> {
-    /// The loss of this candidate, which has the most data, is not allowed.
+    /// Promoting even this candidate, which has the most data, would lose more than the policy
+    /// allows.
     Loss(&'a InstanceName, Reason),
-    /// No standby reports a position, so the primary may have the only copy of data in memory.
+    /// No promotable standby reports a replication position, so the primary's memory may have the
+    /// only copy of the data.
     NoCopy,
 }
 
 impl<'l> ReconcilePass<'l> {
-    /// The approval request or the wait that replaces the fence. `None`: the failover may begin.
+    /// Returns an approval request or a wait if the stalled primary must not be fenced yet. Returns
+    /// `None` if the failover may begin.
     pub(super) fn protect_running_primary(
         &self,
         finding: &PrimaryDiagnosis,
@@ -75,8 +80,9 @@ impl<'l> ReconcilePass<'l> {
         Some(ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text))
     }
 
-    /// The next step while that request is open or denied. The next look starts an ordinary failover if the
-    /// request is withdrawn because the primary has died.
+    /// Returns the next action while the request to stop a stalled primary is pending or denied. If
+    /// the primary dies meanwhile, the request is withdrawn, and the next reconcile pass starts an
+    /// ordinary failover.
     pub(super) fn await_approval_to_stop(
         &mut self,
         id: Revision,
@@ -85,7 +91,8 @@ impl<'l> ReconcilePass<'l> {
     ) -> ReconcileAction {
         let (what, name) = (format!("{}: {}", finding.verdict, finding.reason), self.name);
         let away = self.memory.candidate_unavailable_since.take().unwrap_or(self.view.now);
-        // A primary counts as healthy for the first seconds of each stall.
+        // The verdict stays healthy for the first seconds of each stall, so also check that the
+        // agent's probe has not failed.
         let report =
             self.role.holder.as_ref().and_then(|it| self.view.facts.latest_report(self.name, it));
         let answers = report
@@ -106,7 +113,7 @@ impl<'l> ReconcilePass<'l> {
         }
         let why = match self.promotion_obstacle(finding) {
             _ if self.role.paused.is_some() => Some(reason!(service_paused)),
-            // An approval would now kill the only copy.
+            // Withdraw the request, because approving it now would kill the only copy of the data.
             Some(PromotionObstacle::NoCopy) => Some(reason!(no_other_copy)),
             _ if self.view.now.since(away) >= CANDIDATE_UNREACHABLE_TIMEOUT => {
                 Some(reason!(failover_not_due))
@@ -133,11 +140,14 @@ impl<'l> ReconcilePass<'l> {
         }
     }
 
-    /// Why the request must be replaced: it has expired, its candidate has lost data, or `best` has data that
-    /// the candidate cannot fetch (H10).
+    /// Returns the reason why the approval request must be replaced, or `None` if it is still
+    /// valid. It may have expired, its candidate may have lost data, or `best` may have data that
+    /// the candidate cannot fetch. See the superseded approval request rule (H10).
     fn outdated_request_reason(&self, asked: &Approval, best: &InstanceName) -> Option<Reason> {
         let (candidate, holds) = (&asked.candidate, self.last_reported_position(&asked.candidate));
-        // Standbys that still receive data overtake each other, and must not take turns in the request.
+        // Compare the candidates only if the requested one has stopped advancing. Standbys that
+        // still receive data overtake each other, and the request would keep alternating between
+        // them.
         let is_at_rest = asked.terms.as_ref().is_some_and(|it| it.least == holds);
         let is_behind = is_at_rest
             && holds
@@ -148,24 +158,30 @@ impl<'l> ReconcilePass<'l> {
             .or_else(|| asked.violated_limit(candidate, holds, asked.loss))
     }
 
-    /// A busy server whose agent restarts looks like a silent host. It may be back before its lease ends, and
-    /// no failover could finish before that.
+    /// Returns true if the primary is unresponsive but its lease has not expired.
+    ///
+    /// A busy server whose agent is restarting looks like a dead host. It may come back before its
+    /// lease expires, and no failover could finish before then anyway.
     fn is_silent_under_lease(&self, finding: &PrimaryDiagnosis) -> bool {
         finding.verdict.is_host_silent() && self.role.lease.is_some()
     }
 
-    /// Whether the primary is stalled, but could go on under its lease.
+    /// Returns true if a driver-managed primary is stalled, but is still running and could continue
+    /// under its lease.
     fn is_stalled_but_running(&self, finding: &PrimaryDiagnosis) -> bool {
         finding.verdict == PrimaryVerdict::PrimaryStalled && self.was_driver_primary_running()
     }
 
-    /// Whether the primary ran at its last report, and has kept its lease.
+    /// Returns true if the primary is driver-managed, was running at its last report, and has kept
+    /// its lease.
     ///
-    /// Only a server behind a driver qualifies, because it cannot be restarted (N2). PostgreSQL restarts on
-    /// its own disk after the fence, which loses nothing and needs no approval.
+    /// Only a driver-managed server needs this protection, because the single-use grant rule (N2)
+    /// forbids restarting it as primary. A fenced PostgreSQL primary restarts from its own disk,
+    /// which loses nothing and needs no approval.
     fn was_driver_primary_running(&self) -> bool {
         let (Some(holder), view) = (&self.role.holder, self.view) else { return false };
-        // A new agent reports a server as starting until it has answered, which a busy one does not.
+        // A restarted agent reports its server as starting until the server answers, which a busy
+        // server does not. So `Starting` counts as running.
         let run =
             view.facts.latest_report(self.name, holder).map(|fact| fact.observation.run_state);
         self.engine() == EngineKind::Driver
@@ -176,6 +192,8 @@ impl<'l> ReconcilePass<'l> {
             && !leaves_out(Mutant::RunningPrimaryAsks)
     }
 
+    /// Returns what would prevent an automatic promotion if the primary were fenced now, or `None`
+    /// if nothing is expected to.
     fn promotion_obstacle(&self, finding: &PrimaryDiagnosis) -> Option<PromotionObstacle<'l>> {
         let case = self.evidence(None)?;
         let heirs = self.possible_successors().filter(|one| self.has_writable_disk(&one.name));
@@ -191,6 +209,7 @@ impl<'l> ReconcilePass<'l> {
         excess.map(|why| PromotionObstacle::Loss(&best.name, why))
     }
 
+    /// Returns the replication position in the instance's last report, however old that report is.
     fn last_reported_position(&self, name: &InstanceName) -> Option<Position> {
         self.view.facts.latest_report(self.name, name)?.observation.position
     }

@@ -1,5 +1,8 @@
-//! Standbys of a primary that serves: whether it is cut off from them, and what people are told of
-//! those that do not keep up.
+//! Monitors replication between a running primary and its standbys.
+//!
+//! In quorum mode, a primary that is cut off from its standbys cannot complete commits, so the Raft
+//! leader treats it as failed. Standbys that have stopped streaming or that lag are only reported
+//! to operators.
 
 use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
 use super::{ReconcileAction, ReconcilePass};
@@ -11,15 +14,18 @@ use crate::role::observe::ServerRunState;
 use crate::spec::ReplicationMode;
 use crate::time::Micros;
 
-/// Commits that have waited for this long for standbys that miss their primary do not return by
-/// themselves; a walreceiver that reconnects needs tens of milliseconds.
+/// Minimum time for which a primary must be cut off from its standbys before it counts as isolated.
+/// A WAL receiver reconnects in tens of milliseconds, so commits that have waited this long are
+/// unlikely to complete without a failover.
 const ISOLATED_AFTER: Micros = Micros::from_ms(2_000);
-/// A standby that does not stream for this long is told of: rewinds and clones are shorter, mostly,
-/// and are not standbys.
+/// A running standby that has not streamed for this long is reported to operators. An instance that
+/// is being rewound or cloned does not count as a running standby.
 const REPLICATION_BROKEN_AFTER: Micros = Micros::from_ms(10_000);
 
 impl ReconcilePass<'_> {
-    /// In quorum mode a primary that no standby reaches acknowledges nothing, though it answers.
+    /// Changes a healthy `finding` to `PrimaryIsolated` if the standbys have been unable to reach
+    /// the primary for long enough and a failover could help. In quorum mode such a primary
+    /// completes no commits, although it still responds to its agent.
     pub(super) fn escalate_isolation(&mut self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let why = match (finding.verdict, self.spec.policy.mode) {
             (PrimaryVerdict::Healthy, ReplicationMode::Quorum) => self.isolation_evidence(),
@@ -37,8 +43,9 @@ impl ReconcilePass<'_> {
         PrimaryDiagnosis::new(PrimaryVerdict::PrimaryIsolated, why)
     }
 
-    /// Two kinds of evidence: too few stream from it, and every other instance that reports tried to
-    /// reach it and could not.
+    /// Returns the evidence that the primary is isolated, or `None` if it is not. Too few
+    /// synchronous standbys must be streaming from it, no other instance may report reaching it,
+    /// and at least one must report failing to reach it.
     fn isolation_evidence(&self) -> Option<Reason> {
         let holder = self.role.holder.as_ref()?;
         let set = self.role.set.as_ref().filter(|set| !set.is_degraded())?;
@@ -61,7 +68,8 @@ impl ReconcilePass<'_> {
         })
     }
 
-    /// What is the matter with a primary that stays, or else with its standbys, for people.
+    /// Reports to operators the most serious problem that causes no failover: an impaired primary,
+    /// then broken replication, then a lagging standby, then a region that exceeds its RPO.
     pub(super) fn report_service_problems(&mut self) -> ReconcileAction {
         let futile = self
             .memory

@@ -1,4 +1,9 @@
-//! A switchover that is announced: when its fence is opened, and when it is given up.
+//! Prepares an announced switchover, and decides when to stop the primary or to abort.
+//!
+//! To keep the write outage short, the slow steps happen while the primary still serves clients.
+//! The primary runs a checkpoint, the standbys catch up, and the routes to the primary are closed
+//! if the policy waits for routers. Only then does Regent start to fence the primary. This is the
+//! switchover preparation rule (D10).
 
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
@@ -13,21 +18,26 @@ use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::RoleOperation;
 use crate::time::Micros;
 
-/// A checkpoint may write out all memory to a slow disk, and a standby may have to receive a lot. The primary
-/// serves meanwhile; what takes longer than this is looked at by people first.
+/// A switchover is aborted if its preparation takes longer than this, so that an operator can
+/// investigate. The limit is generous because the primary keeps serving, a checkpoint may write all
+/// buffers to a slow disk, and a standby may have much WAL to receive.
 const PREPARATION_TIMEOUT: Micros = Micros::from_ms(300_000);
-/// A closed primary has this long to open and begin its checkpoint, before the switchover does without it.
+/// How long a switchover waits for a primary that cannot yet accept clients, before it skips the
+/// preparatory checkpoint.
 const SKIP_CHECKPOINT_AFTER: Micros = Micros::from_ms(1_000);
-/// What closed routes may last beyond the wait for routers, before they are opened again.
+/// How many milliseconds the routes may stay closed beyond the policy's wait for routers. After
+/// that, the switchover is aborted and the routes are reopened.
 const DRAIN_GRACE_MS: u64 = 2_000;
 
 impl ReconcilePass<'_> {
+    /// Returns the id and operation record of the switchover that is being prepared, if any.
     fn announced_switchover(&self) -> Option<(Revision, RoleOperation)> {
         let (id, row) = announcement::announced_switchover(self.view.state, self.name, self.role)?;
         Some((id, row.clone()))
     }
 
-    /// Gives up what cannot be any more, whatever is the matter with the primary.
+    /// Aborts the announced switchover if it has timed out or can no longer succeed, whatever the
+    /// health of the primary. Returns `None` if there is nothing to abort.
     pub(super) fn abort_infeasible_switchover(&mut self) -> Option<ReconcileAction> {
         let Some((id, _)) = self.announced_switchover() else {
             self.memory.switchover_since = None;
@@ -53,7 +63,8 @@ impl ReconcilePass<'_> {
         } else if row.phase == RoleChangePhase::Prepare && self.cannot_prove_stop() {
             reason!(switchover_unprovable)
         } else if drained.is_some_and(|drained| drained >= longest) {
-            // Closed routes are an outage to new clients: it has its own, shorter end.
+            // New clients cannot connect while the routes are closed, so this phase has its own,
+            // shorter timeout.
             reason!(cannot_fence_in_order)
         } else if row.phase == RoleChangePhase::Prepare && waited >= PREPARATION_TIMEOUT {
             let within = waited.as_ms() / 1_000;
@@ -68,8 +79,12 @@ impl ReconcilePass<'_> {
         Some(ReconcileAction::Do(command, text))
     }
 
-    /// Only PostgreSQL resigns without the fencer's namespace. Another server would stop, and its successor
-    /// would wait for an approval. A fencer that is only slow still has its kernel deadline.
+    /// Returns true if a switchover could not prove that the primary has stopped, so that its
+    /// successor would have to wait for an approval.
+    ///
+    /// Only PostgreSQL can prove a clean shutdown without running in the fencer's PID namespace.
+    /// Other engines need a fencer that is guaranteed to kill the server. A fencer that is merely
+    /// slow still qualifies, because the kernel enforces its deadline.
     pub(super) fn cannot_prove_stop(&self) -> bool {
         let Some(holder) = &self.role.holder else { return false };
         let fact = self.view.facts.latest_report(self.name, holder);
@@ -82,8 +97,12 @@ impl ReconcilePass<'_> {
             && fact.is_some_and(|it| it.observation.fencer.has_kernel_deadline != Some(true))
     }
 
-    /// An agent runs the checkpoint only while its primary serves, so a primary that cannot open would wait
-    /// forever. None of its commits can return, so a longer shutdown costs no writes (D10).
+    /// Returns true if the switchover should skip its checkpoint, because the primary has too few
+    /// synchronous standbys to accept clients.
+    ///
+    /// An agent runs the checkpoint only while its primary serves clients, so the switchover would
+    /// otherwise wait forever. No commit can complete on such a primary, so a slower shutdown costs
+    /// no writes. See the switchover preparation rule (D10).
     fn should_skip_checkpoint(&self) -> bool {
         let waited = self.memory.switchover_since.map(|(_, since)| self.view.now.since(since));
         waited >= Some(SKIP_CHECKPOINT_AFTER)
@@ -91,7 +110,9 @@ impl ReconcilePass<'_> {
                 .is_ok_and(|health| health.is_awaiting_sync_standbys())
     }
 
-    /// Its fence, once the primary has written out what a stop would have to.
+    /// Returns the next action of the announced switchover: wait for the checkpoint and the
+    /// standbys, close the routes, and finally start to fence the primary. Returns `None` if no
+    /// switchover is announced or the primary has not reported.
     pub(super) fn prepare_switchover(&mut self) -> Option<ReconcileAction> {
         let (id, row) = self.announced_switchover()?;
         let holder = self.role.holder.as_ref()?;
@@ -134,7 +155,8 @@ impl ReconcilePass<'_> {
         if let Some(why) = lacks_stream {
             return Some(ReconcileAction::Wait(format!("a switchover is announced; {why}")));
         }
-        // A primary that is in no route has none to be taken out of.
+        // If the routes to the primary are not open, there is nothing to close and no router to
+        // wait for.
         let awaits = self.spec.policy.await_routers.percent > 0
             && self.role.routes_open
             && !leaves_out(Mutant::RoutesFirst);

@@ -1,5 +1,10 @@
-//! The sync set follows the streams (protocol.md D, changing a set): a member that neither streams
-//! nor has a live agent is removed, one that streams is added.
+//! Keeps the set of synchronous standbys in line with the standbys that actually stream from the
+//! primary, in quorum mode.
+//!
+//! A member that has not streamed for `SYNC_MEMBER_TIMEOUT` is removed, and an eligible standby
+//! that streams is added. If too few standbys remain, the `on_too_few_sync` policy decides whether
+//! commits block or continue with less protection. The Raft leader only proposes the new set; the
+//! primary's agent applies it under the sync set transition rule (D7).
 
 use std::collections::BTreeSet;
 
@@ -11,10 +16,12 @@ use crate::role::observe::Observation;
 use crate::spec::{ReplicationMode, TooFewSync};
 use crate::time::Micros;
 
-/// How long a member may be away before the set is changed without it (protocol.md D).
+/// How long a synchronous standby may go without streaming before it is removed from the set.
 pub(super) const SYNC_MEMBER_TIMEOUT: Micros = Micros::from_ms(1_000);
 
 impl ReconcilePass<'_> {
+    /// Proposes a new set of synchronous standbys if the current set no longer matches the standbys
+    /// that stream.
     pub(super) fn reconcile_sync_set(&mut self) -> ReconcileAction {
         let (Some(set), Some(holder)) = (&self.role.set, &self.role.holder) else {
             return ReconcileAction::Fine;
@@ -29,9 +36,10 @@ impl ReconcilePass<'_> {
             return ReconcileAction::Fine;
         };
         let mut desired = self.desired_sync_standbys(holder, &fact.observation);
-        // One change at a time: the sets of before are covered first. Unless that cannot be, because
-        // members that it needs are away: what waits for them would wait for ever.
-        // (The degraded set covers nothing: what follows it does.)
+        // Make one change at a time: wait until the current set is in force and has replicated the
+        // commits of the earlier sets. The exception is when too few of its members remain, because
+        // that wait would never end. A degraded set, which waits for no standby, cannot confirm
+        // earlier commits, so it only has to be in force.
         let in_force = fact.observation.active_sync_set == Some(set.revision);
         let settled = in_force && (self.role.is_covered() || set.is_degraded());
         let staying = desired.iter().filter(|name| set.members.contains(*name)).count();
@@ -41,13 +49,15 @@ impl ReconcilePass<'_> {
         let (mut k, least) = self.spec.required_acks(policy, holder, &desired);
         if !self.spec.has_enough_sync_standbys(policy, holder, &desired) {
             match policy.on_too_few_sync {
-                // Without another region the standbys near the primary go on protecting it.
+                // Only the remote region is missing, so the standbys in the primary's region keep
+                // acknowledging commits.
                 TooFewSync::Degrade if desired.len() >= least as usize => {
                     k = policy.sync_standbys.min(k).max(least);
                 }
                 TooFewSync::Degrade => (desired, k) = (BTreeSet::new(), 0),
                 TooFewSync::Block if !set.is_degraded() => return ReconcileAction::Fine,
-                // The policy was changed meanwhile: the set waits for the first standby that comes back.
+                // The set is degraded, but the policy has since changed to blocking. List all
+                // eligible standbys, so that commits wait for whichever returns first.
                 TooFewSync::Block => desired = self.eligible_sync_standbys(holder),
             }
         }
@@ -70,7 +80,8 @@ impl ReconcilePass<'_> {
         )
     }
 
-    /// Members that are to be: standbys that stream, and members that are away for a moment only.
+    /// Returns the standbys that should be synchronous: eligible standbys that stream, plus current
+    /// members that stopped streaming less than `SYNC_MEMBER_TIMEOUT` ago.
     fn desired_sync_standbys(
         &mut self,
         holder: &InstanceName,
@@ -94,7 +105,8 @@ impl ReconcilePass<'_> {
         desired
     }
 
-    /// The standbys that can acknowledge for the holder at all.
+    /// Returns the standbys that may acknowledge commits for the primary `holder`: those in its
+    /// synchronous replication scope that are neither quarantined nor excluded by their settings.
     fn eligible_sync_standbys(&self, holder: &InstanceName) -> BTreeSet<InstanceName> {
         let maintenance = self.view.state.maintenance().get(self.name);
         let barred = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The verdicts, and what the leader proposes in each case, against a real state.
+//! Tests the Raft leader's verdicts on the health of a primary, and the commands that it proposes
+//! in each case. The tests use the real state machine.
 #![allow(clippy::unwrap_used)]
 
 mod abroad;

@@ -1,6 +1,9 @@
-//! The leader keeps grants from reusing a timeline that the archive already has (protocol.md D9).
+//! Keeps a promotion from reusing a timeline number that already exists in the WAL archive, under
+//! the unique timeline rule (D9).
 //!
-//! This step precedes a failover, so it must propose only what `apply` accepts. A proposal that is refused
+//! A restored copy can start a timeline in the service's archive, and a primary with the same
+//! number could not archive its WAL. The Raft leader runs this check before it considers a
+//! failover, so it must propose only what the state machine accepts. A proposal that was refused
 //! again and again would block the failover.
 
 use super::{ReconcileAction, ReconcilePass};
@@ -9,7 +12,9 @@ use crate::reason;
 use crate::state::version::EVIDENCE_LEVEL;
 
 impl ReconcilePass<'_> {
-    /// An old report is as good as a new one, because skipping a number is always safe.
+    /// Proposes to skip the timeline numbers up to the highest that the primary has found in the
+    /// archive, if a promotion could otherwise reuse one. The report need not be recent, because
+    /// skipping a number is always safe.
     pub(super) fn skip_timeline(&self) -> Option<ReconcileAction> {
         let fact = self.view.facts.latest_report(self.name, self.role.holder.as_ref()?)?;
         let timeline = fact.observation.restore_windows.as_ref()?.highest_timeline?;

@@ -1,11 +1,13 @@
-//! What the facts say of a primary, in one named verdict. A table of conditions, tried in order;
-//! pure, so that each row has a test.
+//! Failure detection: turns the agents' reports into one verdict on the health of a primary, such
+//! as "healthy" or "its host is silent". The conditions are tried in order, by pure functions, so
+//! that each condition can be tested.
 //!
-//! The silence of one observer never counts as the death of a primary. A primary is gone only if
-//! more than half of all observers miss it. All nodes together are one observer, because an agent
-//! leaves a node that does not reach a majority of them. Each other instance with fresh facts is
-//! another observer. The nodes never decide alone: at least one other instance must miss the
-//! primary too.
+//! A primary that does not report is considered gone only if more than half of all observers fail
+//! to reach it. Each other instance with a recent report is one observer. All coordinators together
+//! count as a single observer, because an agent leaves a coordinator that cannot reach a majority
+//! of the coordinators. The coordinators never decide alone: at least one other instance must also
+//! fail to reach the primary. Otherwise one broken link between the agent and the coordinators
+//! would fail over a healthy primary.
 
 use crate::agent::idle_polling::TICK_INTERVAL;
 use crate::decide::facts::{InstanceFact, LeaderFacts};
@@ -21,65 +23,80 @@ use crate::time::{ClockReading, Micros};
 pub use crate::agent::idle_polling::SILENT_AFTER;
 pub use crate::decide::facts::is_fresh;
 
-/// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
+/// An agent that has not reopened its broken connection to the coordinators within this time is
+/// considered gone.
 pub(super) const CONNECTION_LOST_AFTER: Micros = Micros::from_ms(60);
-/// An agent whose coordinator has stopped reports through another one within this time.
+/// Time within which an agent resumes its reports through another coordinator after its own
+/// coordinator has stopped.
 const RECONNECTS_WITHIN: Micros = Micros::from_ms(2_000);
-/// A standby that lost the primary this long before its agent fell silent has a fault of its own.
+/// If a standby lost contact with the primary this long before the primary's agent stopped
+/// reporting, the fault is assumed to be the standby's own.
 const EARLIER_CONTACT_LOSS_MS: u64 = 5_000;
-/// A walreceiver that heard nothing for this long does not speak for its sender, whatever it says: a dead
-/// host sends no FIN.
+/// A walreceiver that has received nothing for this long is no evidence that the primary is alive,
+/// even if its status is still "streaming". A dead host does not close its TCP connections.
 const RECEIVER_SILENT_MS: u64 = 900;
-/// A neighbour that did not answer for this long does not see us either. A calm agent tries its
-/// neighbours and reports each 290 ms, so a living one looks up to 580 ms old. Where that is exceeded, its
-/// WAL still speaks for it.
+/// A primary that has not answered a standby's direct probes for this long no longer counts as
+/// reachable by those probes.
+///
+/// An idle agent probes and reports every 290 ms, so the last answer of a live primary can appear
+/// up to 580 ms old. If the answer is older, WAL that still arrives can show that the primary is
+/// alive.
 pub(super) const PEER_PROBE_SILENT_MS: u64 = 600;
-/// An agent looks at its walreceiver this often at least, so a reported silence may be too short by this
-/// much.
+/// Longest interval between two polls of the walreceiver by its agent. The reported time since the
+/// walreceiver's last message may be too short by this much.
 const RECEIVER_POLL_MS: u64 = 300;
-/// An agent whose logins fail begins an own commit each 300 ms.
+/// A test commit that returned within this time shows that the primary is alive. An agent whose
+/// logins fail begins a test commit every 300 ms.
 const COMMITTED_WITHIN_MS: u64 = 1_000;
 
-/// What is the matter with a primary.
+/// The Raft leader's diagnosis of a service's primary. Only some verdicts call for a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PrimaryVerdict {
-    /// It serves.
+    /// The primary serves clients.
     Healthy,
-    /// Its agent lives and says that no process is left.
+    /// The primary's agent is alive, and reports that no database process is left.
     PrimaryProcessDead,
-    /// Its agent lives and says that it was stopped in order.
+    /// The primary's agent is alive, and reports that the database was shut down cleanly.
     PrimaryStopped,
-    /// Neither its agent nor its database is heard of by more than half of the observers.
+    /// More than half of the observers (the other instances, and the coordinators as one) get no
+    /// response from the primary's agent or database.
     PrimaryHostSilent,
-    /// As `PrimaryHostSilent`, and all other instances of its zone are silent too.
+    /// Like `PrimaryHostSilent`, but all other instances in the primary's zone have stopped
+    /// reporting too.
     ZoneDown,
-    /// As `PrimaryHostSilent`, and all other instances of its region are silent too.
+    /// Like `PrimaryHostSilent`, but all other instances in the primary's region have stopped
+    /// reporting too.
     RegionDown,
-    /// Its agent is silent, but it streams to standbys: no failover.
+    /// The primary's agent has stopped reporting, but standbys still reach the database. This
+    /// causes no failover.
     PrimaryUnreachableButReplicating,
-    /// Its agent's stream broke, and its database answers: no failover.
+    /// The connection from the primary's agent broke, but standbys still reach the database. This
+    /// causes no failover.
     AgentDead,
-    /// Its agent reports, but its standbys do not reach it, so that no commit returns.
+    /// The primary's agent reports, but the standbys cannot reach the primary, so no commit
+    /// completes.
     PrimaryIsolated,
-    /// It runs and answers no client.
+    /// The primary is running, but answers no client.
     PrimaryStalled,
-    /// It comes up or goes down, within the time that is left to it: no failover yet.
+    /// The primary is starting or stopping, and `restart_grace_ms` has not run out. This causes no
+    /// failover yet.
     PrimaryRestarting,
-    /// It serves, but its commits do not return or are refused. Another primary would not end the
-    /// cause: no failover.
+    /// The primary serves clients, but its commits hang or are refused. This causes no failover,
+    /// because a new primary would have the same problem.
     WritesBlocked,
-    /// It serves, but its own agent cannot open a session: no failover.
+    /// The primary serves clients, but its own agent cannot log in. This causes no failover.
     AgentShutOut,
-    /// It serves, but its commits wait for less than the sync set: Regent promises nothing for
-    /// those.
+    /// The primary serves clients, but some commits do not wait for the synchronous standbys as
+    /// configured. A failover may lose those commits.
     SyncSetTampered,
-    /// It serves, and a standby whose agent reports does not stream from it.
+    /// The primary serves clients, but a standby whose agent reports does not stream from it.
     ReplicationBroken,
-    /// It serves, and a standby that streams is far behind it.
+    /// The primary serves clients, but a streaming standby is far behind.
     StandbyLagging,
-    /// It serves, and another region is older than the policy wants (`rpo_ms`).
+    /// The primary serves clients, but replication to another region lags by more than the policy's
+    /// `rpo_ms`.
     RegionBehind,
-    /// Too few fresh facts to say anything: no failover.
+    /// There are too few recent reports to assess the primary. This causes no failover.
     NotEnoughObservers,
 }
 
@@ -105,7 +122,8 @@ worded!(PrimaryVerdict {
 });
 
 impl PrimaryVerdict {
-    /// Whether the primary is to be replaced, as far as facts alone say.
+    /// True if this verdict is a reason to replace the primary. The policy, or a pause of the
+    /// service, may still prevent the failover.
     pub const fn calls_for_failover(self) -> bool {
         self.is_host_silent()
             || matches!(
@@ -114,7 +132,8 @@ impl PrimaryVerdict {
             )
     }
 
-    /// Whether nothing is heard of the primary's host.
+    /// True if the primary's host has stopped responding, alone or together with its zone or
+    /// region.
     pub const fn is_host_silent(self) -> bool {
         matches!(self, Self::PrimaryHostSilent | Self::ZoneDown | Self::RegionDown)
     }
@@ -122,12 +141,11 @@ impl PrimaryVerdict {
 
 fields_as_text!(PrimaryVerdict);
 
-/// A verdict and what it rests on.
+/// A verdict on a primary, together with the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrimaryDiagnosis {
-    /// The verdict.
     pub verdict: PrimaryVerdict,
-    /// One sentence with the facts.
+    /// One sentence for operators that states the evidence for the verdict.
     pub reason: Reason,
 }
 
@@ -137,12 +155,15 @@ impl PrimaryDiagnosis {
     }
 }
 
+/// True if the agent's last report is too old, or if its connection broke and was not reopened in
+/// time.
 fn is_agent_gone(fact: &InstanceFact, now: ClockReading) -> bool {
     fact.age(now) > fact.silence_timeout()
         || fact.disconnected_at.is_some_and(|at| now.since(at) >= CONNECTION_LOST_AFTER)
 }
 
-/// Whether there are other instances, and each has a fresh report whose sight of `primary` passes `test`.
+/// True if the service has instances besides `primary`, and each of them has recently reported a
+/// probe of `primary` whose result passes `test`.
 pub(super) fn all_peer_probes_match(
     spec: &ServiceSpec,
     service: &ServiceName,
@@ -160,7 +181,8 @@ pub(super) fn all_peer_probes_match(
         })
 }
 
-/// What the facts say of `primary`.
+/// Diagnoses `primary` from the latest reports of its own agent and of the service's other
+/// instances.
 pub fn diagnose_primary(
     spec: &ServiceSpec,
     service: &ServiceName,
@@ -171,7 +193,8 @@ pub fn diagnose_primary(
     let Some(fact) = facts.latest_report(service, primary) else {
         return diagnose_without_agent(spec, service, primary, facts, now);
     };
-    // An agent that reconnects could only confirm that a server which ran has gone.
+    // If the primary's host refuses the connections of all other instances, there is no need to
+    // wait for the agent to reconnect. The agent could only confirm that the server has died.
     let has_died = fact.disconnected_at.is_some()
         && fact.observation.run_state == ServerRunState::Primary
         && all_peer_probes_match(spec, service, primary, facts, now, |sight| sight.refused);
@@ -202,8 +225,11 @@ pub fn diagnose_primary(
 
 const HEALTHY_REASON: Reason = reason!(answers);
 
-/// Why a primary that runs is to be replaced. A slow probe alone is no reason: the load would follow the role
-/// to the next host.
+/// Returns the reason to replace a primary that is still running: its disk has stalled, or logins
+/// have failed, for longer than the policy allows. Returns `None` if neither is the case.
+///
+/// A slow probe alone is no reason, because the load that slows the primary would move to the next
+/// primary too.
 fn stall_reason(
     spec: &ServiceSpec,
     service: &ServiceName,
@@ -213,7 +239,8 @@ fn stall_reason(
 ) -> Option<Reason> {
     let (seen, times) =
         (&facts.latest_report(service, primary)?.observation, spec.policy.detection);
-    // Logins may wait for the same disk, so only the disk's time counts then.
+    // While the disk is stalled, logins may be waiting for that same disk, so only the time limit
+    // for the disk applies.
     if let Some(stalled_ms) = disk_stalled_ms(seen) {
         let text = reason!(disk_stalled, limit_ms = times.stalled_disk_ms);
         return (stalled_ms >= times.disk_dead_after().as_ms()).then_some(text);
@@ -226,21 +253,23 @@ fn stall_reason(
     (*since_ms >= limit_ms).then(|| reason!(no_login, since_ms, why))
 }
 
-/// For how long its disk has finished no write.
+/// Returns how long the instance's disk has completed no write, or `None` if the agent reports no
+/// disk stall.
 fn disk_stalled_ms(seen: &Observation) -> Option<u64> {
     seen.condition(ConditionKind::DiskStalled).map(|condition| condition.since_ms)
 }
 
-/// What the other instances with fresh reports say of a primary.
+/// The other instances of a service, grouped by whether they can reach the primary. Instances
+/// without recent evidence are in neither list.
 #[derive(Clone, Debug, Default)]
 pub struct PeerVotes<'a> {
-    /// The instances that see it.
+    /// Names of the instances that reach the primary.
     pub reached_by: Vec<&'a str>,
-    /// The instances that tried to reach it and failed.
+    /// Names of the instances that tried to reach the primary and failed.
     pub missed_by: Vec<&'a str>,
 }
 
-/// Asks all others about `primary`.
+/// Determines from their recent reports which of the other instances can reach `primary`.
 pub fn collect_peer_votes<'a>(
     spec: &'a ServiceSpec,
     service: &ServiceName,
@@ -261,8 +290,9 @@ pub fn collect_peer_votes<'a>(
     others
 }
 
-/// Whether a primary whose logins fail has done anything since they began to fail: its postmaster ran, a
-/// commit returned, or a standby heard from it. A frozen server shows none of these.
+/// True if the primary has shown any activity since its logins began to fail: its postmaster ran, a
+/// test commit returned, or a standby received a message from it. A frozen server shows none of
+/// these. Also true if logins are not failing.
 fn shows_activity(
     spec: &ServiceSpec,
     service: &ServiceName,
@@ -284,7 +314,7 @@ fn shows_activity(
         || heard.any(|it| wal_age_ms(it, primary, now).is_some_and(|ms| ms < within_ms))
 }
 
-/// Whether the primary lives, and only its logins are slow or fail.
+/// True if the primary is alive and its disk is not stalled, but its logins are slow or fail.
 pub(super) fn is_overloaded(
     spec: &ServiceSpec,
     service: &ServiceName,
@@ -303,15 +333,17 @@ pub(super) fn is_overloaded(
     })
 }
 
-/// How long ago a standby that streams from `primary` heard from it.
+/// Returns how long ago the standby that sent this report last received a message from `primary`,
+/// or `None` if it does not stream from `primary`.
 fn wal_age_ms(fact: &InstanceFact, primary: &InstanceName, now: ClockReading) -> Option<u64> {
     let receiver = fact.observation.receiver.as_ref()?;
     let streams = receiver.is_streaming && receiver.upstream.as_ref() == Some(primary);
     streams.then(|| receiver.silent_ms.saturating_add(fact.age(now).as_ms()))
 }
 
-/// For how long nothing was heard of the primary's host. `None`: that is not known, or the host says that no
-/// database listens.
+/// Returns the time since the last response from the primary's host, either a report of its agent
+/// or an answer to another instance's probe. Returns `None` if no response is known, or if the host
+/// refuses connections, which shows that no database is listening.
 fn host_silent_ms(
     service: &ServiceName,
     primary: &InstanceName,
@@ -333,7 +365,8 @@ fn host_silent_ms(
     ages.into_iter().min()
 }
 
-/// The verdict when the agent is silent: it follows from what the other instances see.
+/// Diagnoses a primary whose own agent does not report, by a majority vote of the observers on
+/// whether the primary is reachable.
 fn diagnose_without_agent(
     spec: &ServiceSpec,
     service: &ServiceName,
@@ -343,8 +376,10 @@ fn diagnose_without_agent(
 ) -> PrimaryDiagnosis {
     let PeerVotes { reached_by, missed_by: mut misses } =
         collect_peer_votes(spec, service, primary, facts, now);
-    // A standby that is cut off from the primary always votes against it. Together with the coordinators it
-    // would replace a healthy primary whenever that primary's agent changes its coordinator.
+    // A standby that is partitioned from the primary always votes against it. Together with the
+    // coordinators' vote, that would replace a healthy primary whenever the primary's agent
+    // switches to another coordinator. So, while the agent may still be reconnecting, ignore
+    // standbys that lost contact much earlier.
     let silent_for = facts.silent_for(service, primary, now);
     if silent_for < RECONNECTS_WITHIN {
         let lasting_ms = Some(silent_for.as_ms() + EARLIER_CONTACT_LOSS_MS);
@@ -362,11 +397,13 @@ fn diagnose_without_agent(
         let why = reason!(silent_without_observers);
         return PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why);
     }
-    // All nodes together are one more observer, and they do not hear the agent.
+    // All coordinators together are one more observer. They vote against the primary, because its
+    // agent does not report to them.
     let votes = misses.len() + 1;
     let text = reason!(silent, seen_by = reached_by, missed_by = misses);
     if !misses.is_empty() && votes * 2 > observers + 1 {
-        // The votes themselves take the default time.
+        // The observers need the default timeout to vote against the primary, so only a longer
+        // `silent_host_ms` adds a wait.
         let limit_ms = spec.policy.detection.silent_host_ms;
         let waits = |ms: &u64| limit_ms > SILENT_AFTER.as_ms() && *ms < limit_ms;
         return match host_silent_ms(service, primary, facts, now).filter(waits) {
@@ -377,7 +414,8 @@ fn diagnose_without_agent(
             }
         };
     }
-    // A host that is gone, or cut off, sends no end of a stream.
+    // A dead or partitioned host cannot close a connection. So a broken connection means that only
+    // the agent has died.
     let broke =
         facts.latest_report(service, primary).is_some_and(|fact| fact.disconnected_at.is_some());
     let verdict = match broke {
@@ -387,25 +425,30 @@ fn diagnose_without_agent(
     PrimaryDiagnosis::new(verdict, text)
 }
 
-/// What one observer's fresh report says of `primary`.
+/// One instance's evidence, from a recent report, on whether the primary is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReachabilityVote {
-    /// WAL arrives from it, or its address answers.
+    /// The instance receives WAL from the primary, or the primary answers its probes.
     Sees,
-    /// It was tried and failed, or its WAL ceased to come.
+    /// The instance's probe of the primary failed, or WAL has stopped arriving.
     Misses,
-    /// Nothing: it was never tried, or what was seen then is too old by now. A report that grew old
-    /// on its way, or whose next one is lost with a coordinator, must not pass for a failed attempt.
+    /// The instance has no evidence: it never probed the primary, or its last success is too old by
+    /// now. A report that was delayed, or whose successor was lost when a coordinator failed, must
+    /// not be mistaken for a failed probe.
     Abstains,
 }
 
+/// Derives an instance's vote on `primary` from the state of its walreceiver and from its direct
+/// probes of the primary.
 fn reachability_vote(
     fact: &InstanceFact,
     primary: &InstanceName,
     now: ClockReading,
 ) -> ReachabilityVote {
     let seen = &fact.observation;
-    // Q2: a resting standby would have reported a late ping.
+    // An idle standby reports rarely, but it would have reported a late ping at once, under the
+    // immediate fault reporting rule (Q2). So its last report counts as current, unless the leader
+    // has since asked it for a new one.
     let vouches = seen.idle_interval_ms > TICK_INTERVAL.as_ms() && fact.wake_sent_at.is_none();
     let age_ms = if vouches { 0 } else { fact.age(now).as_ms() };
     let receiver = seen.receiver.as_ref().filter(|one| one.upstream.as_ref() == Some(primary));
@@ -421,24 +464,27 @@ fn reachability_vote(
     let Some(sight) = seen.peer_probes.iter().find(|sight| sight.instance == *primary) else {
         return streams;
     };
-    // A refused connection is an answer of the host, and says that no database listens there.
+    // A refused connection shows that the host is up and that no database is listening there.
     if sight.refused {
         return ReachabilityVote::Misses;
     }
     let is_newer_than =
         |ms: u64| receiver.is_some_and(|it| it.silent_ms.saturating_add(2 * RECEIVER_POLL_MS) < ms);
     match sight.last_answer_age_ms {
-        // Never yet: WAL that arrives says more than an address that may be wrong.
+        // No probe was ever answered. The probed address may be wrong, so arriving WAL is the
+        // better evidence.
         None if streams == ReachabilityVote::Sees => ReachabilityVote::Sees,
         None => ReachabilityVote::Misses,
         Some(ms) if ms.saturating_add(age_ms) < PEER_PROBE_SILENT_MS => ReachabilityVote::Sees,
-        // WAL has come well after the last answer: the server lives, and is only slow to answer.
+        // WAL has arrived well after the last answered probe, so the server is alive and only slow
+        // to answer.
         Some(ms) if streams == ReachabilityVote::Sees && is_newer_than(ms) => {
             ReachabilityVote::Sees
         }
-        // Tried and not answered weighs more than a walreceiver that has not noticed yet.
+        // An unanswered probe outweighs a walreceiver that has not noticed the failure yet.
         Some(ms) if sight.last_attempt_age_ms < ms => ReachabilityVote::Misses,
-        // The last attempt was answered, and the stream of an idle primary is silent for a second at a time.
+        // The last probe was answered. A quiet WAL stream proves nothing here, because an idle
+        // primary sends nothing for a second at a time.
         Some(_)
             if streams == ReachabilityVote::Misses
                 && receiver.is_some_and(|it| it.is_streaming) =>

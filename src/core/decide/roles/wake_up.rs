@@ -1,7 +1,10 @@
-//! When the leader calls the resting agents of a service (protocol.md Q3, Q4).
+//! Decides when the Raft leader wakes the agents of a service that are in idle polling, and makes
+//! it wait for their answers. These are the idle agent wake-up (Q3) and wake-up response (Q4)
+//! rules.
 //!
-//! The silence of an agent alone causes no call. Overloaded nodes hear all agents late, and would wake the
-//! whole fleet.
+//! Idle agents report rarely, so the leader needs fresh reports before it acts on a suspected
+//! failure. A late report alone causes no wake-up call. Overloaded coordinators receive all reports
+//! late, and would otherwise wake every agent and add to their own load.
 
 use super::verdict::{PrimaryVerdict, is_fresh};
 use super::{ReconcileAction, ReconcilePass};
@@ -9,11 +12,13 @@ use crate::decide::facts::InstanceFact;
 use crate::role::observe::{LoginProbeResult, ServerRunState};
 use crate::time::Micros;
 
-/// A call may be lost, so it is repeated after this long.
+/// Interval at which a wake-up call is repeated, because a call can be lost.
 const WAKE_UP_RETRY_INTERVAL: Micros = Micros::from_ms(90);
 
 impl ReconcilePass<'_> {
-    /// Whether a role change is open, or an agent has reported something that may lead to one.
+    /// Returns true if a failover or switchover is in progress, or if an agent has reported
+    /// something that may lead to one. `is_crowded` means that many services are waiting for the
+    /// leader at once.
     pub(super) fn suspects_role_change(&self, is_crowded: bool) -> bool {
         let Some(holder) = &self.role.holder else { return false };
         let (facts, now) = (self.view.facts, self.view.now);
@@ -26,7 +31,9 @@ impl ReconcilePass<'_> {
             seen.run_state != ServerRunState::Primary
                 || matches!(seen.probe, LoginProbeResult::Failed { .. })
         };
-        // Q8: agents that change their node look dead. The standbys of a dead host report it by themselves.
+        // An agent that is switching to another coordinator looks dead, so ignore that diagnosis
+        // while many services are waiting (coordinator overload protection, Q8). If a host really
+        // has failed, its standbys report it anyway.
         let is_grave = |found: PrimaryVerdict| {
             found.calls_for_failover() || found == PrimaryVerdict::AgentDead && !is_crowded
         };
@@ -39,7 +46,8 @@ impl ReconcilePass<'_> {
             || facts.service_reports(self.name).any(misses)
     }
 
-    /// Whether a call is due, for a service in doubt.
+    /// Returns true if the service has idle agents and a wake-up call is due, and records the time
+    /// of that call.
     pub(super) fn take_due_wake_up(&mut self) -> bool {
         let now = self.view.now;
         let rests =
@@ -53,7 +61,11 @@ impl ReconcilePass<'_> {
         is_due
     }
 
-    /// Q4: whether the action must wait, because an agent has not answered yet and still has time to.
+    /// Returns true if `action` must wait because an idle agent has not answered its wake-up call
+    /// and still has time to do so.
+    ///
+    /// This is the wake-up response rule (Q4). Otherwise a failover could count on a standby that
+    /// died after its last idle report.
     pub(super) fn awaits_wake_up_response(&self, action: &ReconcileAction) -> bool {
         !matches!(action, ReconcileAction::Fine)
             && self

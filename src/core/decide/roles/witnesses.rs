@@ -1,8 +1,14 @@
-//! The end of a hold in lease mode (protocol.md K8): the leader waits for a ttl after the last flush of a
-//! witness that has detached.
+//! Decides when a primary with asynchronous replication (lease mode) can no longer be running in
+//! failsafe mode. This implements the witness fencing rule (K8).
 //!
-//! A receipt names the end of the witness's WAL. If the leader has seen that position earlier, the witness
-//! has flushed no commit since, and the wait counts from then. So it overlaps with the wait for the lapse.
+//! In failsafe mode the primary outlives its lease, as long as certain standbys, its *witnesses*,
+//! keep flushing its WAL. Each flush lets the primary accept writes for one more lease TTL. So
+//! after a witness has detached, the Raft leader must wait one TTL from that witness's last flush.
+//! Otherwise the old primary could still be accepting writes when the new one is promoted.
+//!
+//! A witness's fence acknowledgement contains the end of its WAL. If the leader had already seen
+//! that position in an earlier report, the witness has flushed nothing since, and the wait counts
+//! from that report. The wait then overlaps with the wait for the lease to expire.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +22,21 @@ use crate::role::Position;
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::time::ClockReading;
 
+/// The Raft leader's record of when each witness last flushed WAL. A witness is a standby whose
+/// flushes let the primary continue without a lease.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WitnessFlushTimes {
-    /// The newest reported position of each standby, and since when it has stood.
+    /// For each witness, its newest reported WAL position, and when the leader first saw that
+    /// position.
     reported: BTreeMap<InstanceName, (Position, ClockReading)>,
-    /// The fence of each standby's receipt, and an instant after its last flush.
+    /// For each witness that has detached, the fence that it acknowledged, and an instant that is
+    /// known to be after its last WAL flush.
     detached: BTreeMap<InstanceName, (Revision, ClockReading)>,
 }
 
 impl ReconcilePass<'_> {
+    /// Updates the times of the witnesses' last WAL flushes from their reports and fence
+    /// acknowledgements. Clears the times if the primary's last renewal does not use failsafe mode.
     pub(super) fn track_witness_flushes(&mut self) {
         let last = self.view.state.holders().get(self.name).and_then(|row| row.renewal.as_ref());
         let hold = last.and_then(|last| last.report.promises.as_ref()?.hold.as_ref());
@@ -54,8 +66,13 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// The time that the leader has waited, with a line for its log. A node with a strange clock has no
-    /// facts, and abstains (C9).
+    /// Checks whether a witness has detached and has flushed no WAL for a full lease TTL, which
+    /// ends the old primary's failsafe mode. Returns that TTL in milliseconds, and a message for
+    /// the leader's log.
+    ///
+    /// Returns `None` if the wait is not over, or if its end is already recorded. A coordinator
+    /// whose clock disagrees with the others also returns `None`, under the clock skew rule (C9),
+    /// because it has no usable reports.
     pub(super) fn completed_witness_wait(
         &self,
         case: &FailoverEvidence<'_>,
@@ -78,13 +95,16 @@ impl ReconcilePass<'_> {
         (self.has_collected_reports && !case.has_failsafe_ended()).then_some((ttl_ms, text))
     }
 
-    /// Whether a witness of the hold has given its receipt, or can give one.
+    /// True if a witness of the primary's failsafe mode has acknowledged the fence, or is reachable
+    /// and so can still acknowledge it.
     pub(super) fn has_available_witness(&self, case: &FailoverEvidence<'_>) -> bool {
         let has_receipt = |name| self.role.fence.iter().any(|it| it.receipts.contains_key(name));
         case.failsafe_witnesses().any(|name| has_receipt(name) || self.is_reachable(name))
     }
 
-    /// Whether an instance reports that could prove the end of the hold, if there is one.
+    /// Checks that a failover could prove the end of the primary's failsafe mode. Returns the
+    /// reason as an error if the primary uses failsafe mode, and neither the primary nor any of its
+    /// witnesses is available to give that proof.
     pub(super) fn check_failsafe_end_provable(&self) -> Result<(), Reason> {
         let case = self.evidence(None).filter(|case| case.failsafe_promise().is_some());
         match case.zip(self.role.holder.as_ref()) {
@@ -97,8 +117,9 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Whether the next session of the primary's agent may continue a hold or a pause. A start with an open
-    /// session has had that chance.
+    /// True if the primary may have outlived its lease, in failsafe mode or under a pause, and its
+    /// agent could still continue as primary by opening a new session. An agent that already has an
+    /// open session has had that chance.
     pub(super) fn may_resume_after_expiry(&self) -> bool {
         let row = self.role.holder.as_ref().and_then(|holder| self.role.instances.get(holder));
         self.evidence(None).is_some_and(|case| case.fencer_that_may_continue().is_some())

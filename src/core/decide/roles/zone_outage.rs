@@ -1,7 +1,9 @@
-//! Whether a silent host is alone with that: when all of a zone or region is silent, that is said, so
-//! that a hundred failovers of one night are read as the one incident that they are.
+//! Detects that the silent host of a primary is part of a zone or region outage, by counting the
+//! instances of all services that still report from there. Operators can then read a hundred
+//! simultaneous failovers as one incident.
 //!
-//! It never decides whether to fail over; it only names.
+//! This only changes the name and the explanation of the verdict. It never decides whether to fail
+//! over.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +14,24 @@ use crate::id::Locality;
 use crate::reason;
 use crate::reason::Reason;
 
-/// Instances that were heard of since this leader began, and that were not.
+/// Numbers of instances in one zone whose agents have, and have not, reported recently.
 #[derive(Clone, Copy, Debug, Default)]
 struct ZoneReportCounts {
     reporting: usize,
     silent: usize,
 }
 
-/// What is silent, by region and zone.
+/// Numbers of reporting and silent instances across all services, by region and zone. Used to
+/// recognise a zone or region that is entirely unreachable.
 #[derive(Clone, Debug, Default)]
 pub struct ZoneReachability {
+    /// The counts, keyed by region name and then by zone name.
     zones: BTreeMap<String, BTreeMap<String, ZoneReportCounts>>,
 }
 
 impl ZoneReachability {
-    /// Counts all declared instances whose agents have ever started.
+    /// Counts the reporting and the silent instances of all services. Instances whose agents have
+    /// never started are left out.
     pub fn from_view(view: &LeaderView<'_>) -> Self {
         let mut reachability = Self::default();
         for (name, role) in view.state.roles() {
@@ -45,8 +50,9 @@ impl ZoneReachability {
         reachability
     }
 
-    /// What of the surroundings of a silent host is silent with it. One host is no zone, and one zone
-    /// no region.
+    /// Returns `RegionDown` or `ZoneDown`, with an explanation, if no instance in the region or the
+    /// zone of `at` reports. Returns `None` otherwise. A zone outage requires more than one
+    /// instance in the zone, and a region outage more than one zone in the region.
     fn outage_at(&self, at: &Locality) -> Option<(PrimaryVerdict, Reason)> {
         let region = self.zones.get(&at.region)?;
         if region.len() > 1 && region.values().all(|zone| zone.reporting == 0) {
@@ -64,7 +70,8 @@ impl ZoneReachability {
 }
 
 impl ReconcilePass<'_> {
-    /// A silent host in a silent zone is called by the greater thing.
+    /// Changes the verdict `PrimaryHostSilent` to `ZoneDown` or `RegionDown` if the primary's whole
+    /// zone or region has stopped reporting.
     pub(super) fn check_zone_outage(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let home = primary_spec(self.spec, self.role);
         let (true, Some(home)) = (finding.verdict == PrimaryVerdict::PrimaryHostSilent, home)

@@ -1,16 +1,17 @@
-//! The catalog of problems (docs/problems.md). This file alone says how urgent a problem is, and which
-//! alert tells of it. Each surface only shows that.
+//! The catalog of problem codes (docs/problems.md). It defines each problem's usual severity and
+//! the alert that reports it, so that screens, alerts and metrics agree.
 
 use crate::alert::AlertKind;
 use crate::role::condition::ConditionKind;
 
-/// The agent repairs a gap in the archive by a backup. A gap that lasts longer is critical.
+/// Age at which a gap in the WAL archive becomes critical. Before then, the agent should have
+/// repaired it by taking a backup.
 pub const ARCHIVE_GAP_CRITICAL_MS: u64 = 3_600_000;
 
-/// How urgent a problem is, the least first.
+/// Urgency of a problem, ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// A remark, such as a drill that runs.
+    /// For information only, such as a running drill.
     Ok,
     /// Redundancy is reduced, or an operator has work to do.
     Warning,
@@ -20,22 +21,23 @@ pub enum Severity {
     Critical,
 }
 
-// The words of Nagios.
+// These are the state names that Nagios uses.
 worded!(Severity { Ok = "ok", Warning = "warning", Unknown = "unknown", Critical = "critical" });
 
 macro_rules! codes {
     ($($code:ident $word:literal $severity:ident $alert:expr;)+) => {
-        /// The kind of a problem. Its word is an interface: scripts, metrics and alert rules compare it.
+        /// The kind of a problem. Its string form is a stable interface, because scripts, metrics
+        /// and alert rules match on it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[allow(missing_docs, reason = "docs/problems.md describes each one")]
         pub enum Code {
             $($code,)+
-            /// An agent reports this condition. The word is that of the condition.
+            /// A condition reported by an agent. The code's string is the name of the condition.
             Condition(ConditionKind),
         }
 
         impl Code {
-            /// Each code.
+            /// Returns all problem codes.
             pub fn all() -> impl Iterator<Item = Self> {
                 [$(Self::$code),+].into_iter().chain(ConditionKind::ALL.map(Self::Condition))
             }
@@ -101,7 +103,7 @@ const fn classify_condition(kind: ConditionKind) -> (Severity, Option<AlertKind>
     use ConditionKind as Kind;
     use Severity::{Critical, Warning};
     let (severity, alert) = match kind {
-        // These describe a declared or a passing state.
+        // These conditions describe an intended or temporary state.
         Kind::ReplayDelayed | Kind::SettingOverridden | Kind::Copying => {
             return (Severity::Ok, None);
         }
@@ -119,22 +121,23 @@ const fn classify_condition(kind: ConditionKind) -> (Severity, Option<AlertKind>
 }
 
 impl Code {
-    /// Its word.
+    /// Returns the code's stable string, such as `writes_down`.
     pub const fn as_str(self) -> &'static str {
         self.row().0
     }
 
-    /// Its usual severity. docs/problems.md names the cases with another one.
+    /// Returns the usual severity of this problem. docs/problems.md lists the exceptions.
     pub const fn severity(self) -> Severity {
         self.row().1
     }
 
-    /// The alert that tells of it; `None`: it is a remark.
+    /// Returns the kind of alert that reports this problem, or `None` if the problem is for
+    /// information only.
     pub const fn alert(self) -> Option<AlertKind> {
         self.row().2
     }
 
-    /// The page of the manual that says what to do.
+    /// Returns the section of the manual that explains how to fix this problem.
     pub const fn runbook(self) -> &'static str {
         match self {
             Self::Condition(_) => "runbooks.md#conditions",
@@ -142,7 +145,7 @@ impl Code {
         }
     }
 
-    /// Whether it can cause an outage, or keep a failover from ending one.
+    /// True if this problem can cause an outage, or prevent a failover from ending one.
     pub(super) const fn can_prolong_outage(self) -> bool {
         use ConditionKind as Kind;
         match self {
@@ -177,8 +180,8 @@ impl Code {
         }
     }
 
-    /// Whether planned work on the service's hosts explains it. No maintenance excuses a second primary, lost
-    /// commits, or a fault of the backups.
+    /// True if planned maintenance on the service's hosts can explain this problem. Maintenance
+    /// never excuses a possible second primary, lost commits or a backup fault.
     pub const fn is_excused_by_maintenance(self) -> bool {
         use AlertKind::{
             Approval, Archive, Backup, Certificate, DrillFailed, Failover, RepeatedFailure,

@@ -1,7 +1,6 @@
-//! Generates the table of problem codes in docs/problems.md. `UPDATE=1` rewrites it.
-//!
-//! The rows, their order, the severities and the alerts come from [`Code`]. The meaning and the advice are
-//! written on the page, and are kept.
+//! Generates the table of problem codes in docs/problems.md, and rewrites it if `UPDATE=1` is set.
+//! The rows, their order, the severities and the alerts come from [`Code`]. The meaning and advice
+//! of each code are written by hand on that page, and are preserved.
 
 use super::{Code, Severity};
 

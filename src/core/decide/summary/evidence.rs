@@ -1,4 +1,5 @@
-//! The rows and the recent reports of one service. An old report is no evidence.
+//! Gathers the inputs for one service's health summary: its replicated state and its agents' recent
+//! reports. An old report is treated as missing.
 
 use super::code::Code;
 use super::value::HealthProblem;
@@ -15,9 +16,11 @@ use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::service::DeclaredService;
 use crate::time::WallMs;
 
-/// A report counts for this long. That is longer than for a verdict, so that a busy host raises no alarm.
+/// Maximum age of a report that a health summary uses. It is longer than the limit for failure
+/// detection, so that a busy host raises no alarm.
 pub const MAX_REPORT_AGE_MS: u64 = 2_000;
-/// An agent that fell silent longer than this before its certificate expired has had another failure.
+/// If an agent stopped reporting more than this long before its TLS certificate expired, the expiry
+/// is not blamed for the failure.
 const SILENT_BEFORE_EXPIRY_MS: u64 = 30_000;
 
 pub(super) struct HealthEvidence<'a> {
@@ -25,7 +28,8 @@ pub(super) struct HealthEvidence<'a> {
     pub service: &'a DeclaredService,
     pub spec: &'a ServiceSpec,
     pub role: Option<&'a ServiceRole>,
-    /// This node has led for long enough to read silence.
+    /// True if this coordinator has been the leader long enough to treat a missing report as a
+    /// failure.
     pub has_heard_all: bool,
 }
 
@@ -53,7 +57,8 @@ impl<'a> HealthEvidence<'a> {
         self.recent_fact(instance).map(|fact| &fact.observation)
     }
 
-    /// The quarantine of an instance that does not report. It explains the silence: the host may be well.
+    /// Returns a message if `instance` is quarantined and not reporting. The quarantine explains
+    /// the missing reports, so the host may be healthy.
     pub fn silent_quarantine(&self, instance: &InstanceName) -> Option<Reason> {
         let row = self
             .role?
@@ -88,12 +93,13 @@ impl<'a> HealthEvidence<'a> {
         })
     }
 
-    /// Only then may a sentence speak of commits or WAL.
+    /// True if the service runs PostgreSQL. Only then may messages mention commits or WAL.
     pub fn is_postgres(&self) -> bool {
         self.engine() == EngineKind::Postgres
     }
 
-    /// The reports about the outside primary that the service follows.
+    /// Returns the agents' recent reports about the external primary (not managed by Regent) that
+    /// the service follows.
     pub fn source_reports(&self) -> impl Iterator<Item = (&'a InstanceFact, &'a SourceReport)> {
         let facts = self.spec.instances.iter().filter_map(|it| self.recent_fact(&it.name));
         facts.filter_map(|fact| Some((fact, fact.observation.source.as_deref()?)))
@@ -107,7 +113,8 @@ impl<'a> HealthEvidence<'a> {
         self.recent_report(&self.primary_spec()?.name)
     }
 
-    /// What the primary's fencer does without its agent, by that agent's last report, however old that is.
+    /// Returns what the primary's fencer would do if its agent stopped, according to the agent's
+    /// last report, however old.
     pub fn primary_without_agent(&self) -> Option<AgentLossOutcome> {
         let fact = self.view.facts.latest_report(&self.spec.name, &self.primary_spec()?.name)?;
         fact.observation
@@ -116,7 +123,7 @@ impl<'a> HealthEvidence<'a> {
             .filter(|_| fact.observation.run_state == ServerRunState::Primary)
     }
 
-    /// The role change whose new primary does not serve yet.
+    /// Returns the failover or switchover in progress, until its new primary starts serving.
     pub fn pending_role_change(&self) -> Option<&'a RoleOperation> {
         let role = self.role?;
         let row = self.view.state.operations().get(&(self.spec.name.clone(), role.operation?))?;

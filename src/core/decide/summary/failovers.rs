@@ -1,4 +1,5 @@
-//! The problems that a failover leaves behind, and the replay that it waits for.
+//! Reports the problems that a failover leaves behind, such as a waived fencing proof or lost
+//! commits, and any long WAL replay that a failover is waiting for.
 
 use super::code::Code;
 use super::evidence::HealthEvidence;
@@ -10,12 +11,13 @@ use crate::reason::Reason;
 use crate::role::{DataLoss, RoleChangePhase};
 use crate::state::role::aftermath::FailoverAftermath;
 
-/// The last failover is told for this long.
+/// How long the health summary mentions the last failover.
 const FAILOVER_NOTICE_MS: u64 = 3_600_000;
-/// A shorter replay is a part of each ordinary role change.
+/// Shortest WAL replay that is reported as a problem. Shorter replays are part of every failover or
+/// switchover.
 const LONG_REPLAY_MS: u64 = 3_000;
 
-/// A length of time as an estimate.
+/// Formats an estimated duration in seconds or minutes, rounded up.
 pub(in crate::decide) fn approximate_duration(ms: u64) -> Reason {
     match ms {
         ..100_000 => reason!(about_seconds, count = ms.div_ceil(1_000)),
@@ -101,7 +103,9 @@ impl HealthEvidence<'_> {
         Some(HealthProblem { since: Some(*at), operation: Some(id), ..problem })
     }
 
-    /// A standby gives its proof, and follows a new primary, only after it has replayed its WAL (D15).
+    /// Returns a problem if a standby has a long WAL replay left. Under the complete replay rule
+    /// (D15), a standby reports its final LSN and follows a new primary only after replaying all
+    /// its WAL.
     pub fn awaited_replay(&self) -> Option<HealthProblem> {
         let left = |name| {
             let bytes = self.recent_report(name)?.replay_lag_bytes;

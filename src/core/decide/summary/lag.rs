@@ -1,18 +1,20 @@
-//! Turns a position in the WAL into a lag in time, by remembering when the primary was there.
+//! Converts a standby's LSN into a lag in time, by remembering when the primary's WAL ended at each
+//! LSN.
 //!
-//! A standby cannot tell its own lag: one that receives nothing has nothing left to replay.
+//! A standby cannot measure its own lag: if it receives nothing, it has nothing left to replay and
+//! appears to be up to date.
 
 use super::value::Lag;
 use crate::id::Epoch;
 use crate::role::Lsn;
 use crate::time::ClockReading;
 
-/// Above this count the samples are thinned. Those of a year fit.
+/// Number of samples above which the history is thinned. After thinning, a year of history fits.
 const MAX_SAMPLES: usize = 400;
-/// Thinning adds at most one part in so many to a lag.
+/// Thinning the samples overstates a lag by at most one part in this number.
 const THINNING_PRECISION: u64 = 8;
 
-/// Where the WAL of one primary has ended.
+/// Samples of one primary's end-of-WAL position over time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WalHistory {
     epoch: Epoch,
@@ -21,14 +23,15 @@ pub(super) struct WalHistory {
 }
 
 impl WalHistory {
-    /// A new primary has a history of its own.
+    /// Discards the samples if `epoch` has changed, because a new primary has its own WAL history.
     pub fn reset_if_new_epoch(&mut self, epoch: Epoch) {
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.samples.clear();
         }
     }
 
-    /// `slowest` is the oldest position whose lag may be asked for.
+    /// Records that the primary's WAL ended at `end` at time `at`. `slowest` is the oldest LSN
+    /// whose lag may still be queried, so earlier samples are dropped.
     pub fn add(&mut self, end: Lsn, at: ClockReading, slowest: Lsn) {
         self.samples.truncate(self.samples.partition_point(|(known, _)| *known < end));
         self.samples.push((end, at));
@@ -46,7 +49,8 @@ impl WalHistory {
         }
     }
 
-    /// `None`: the primary has not reported.
+    /// Returns the lag of a standby that has received WAL up to `received`, or `None` if the
+    /// primary has not reported a position.
     pub fn lag_of(&self, received: Lsn) -> Option<Lag> {
         let ((end, at), count) = (self.samples.last()?, self.count_samples_up_to(received));
         Some(Lag {

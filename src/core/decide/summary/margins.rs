@@ -1,4 +1,5 @@
-//! The problems that harm no client now, and would harm the next failover: fencers, disks and drills.
+//! Reports problems with fencers, disk space and drills, which affect no client now but could harm
+//! the next failover.
 
 use std::collections::BTreeMap;
 
@@ -16,23 +17,26 @@ use crate::state::ReplicatedState;
 use crate::state::drills::{DrillOutcome, DrillRow, DrillStage};
 use crate::state::windows::Window;
 
-/// Twice PostgreSQL's default `max_wal_size`. A new primary keeps WAL until the old one has rejoined.
+/// Free disk space below which an instance is reported. It is twice PostgreSQL's default
+/// `max_wal_size`, because a new primary retains WAL until the old one has rejoined.
 const MIN_FREE_BYTES: u64 = 2 << 30;
 
-/// The newest drill with a result, for each service: of its failover drills, and of its restore drills.
+/// The newest drill with a result, keyed by service and by whether it is a restore drill (true) or
+/// a failover drill (false).
 pub(in crate::decide) type LastDrills<'a> = BTreeMap<(&'a ServiceName, bool), LastDrill<'a>>;
 
 #[derive(Clone, Copy)]
 pub(in crate::decide) struct LastDrill<'a> {
     id: Revision,
     pub row: &'a DrillRow,
-    /// Why it has failed, or has left the primary away from home.
+    /// Why the drill failed or did not move the primary back, or `None` if it fully succeeded.
     pub failure: Option<&'a Reason>,
-    /// The drill before it had failed too.
+    /// True if the previous drill also failed.
     follows_failure: bool,
 }
 
-/// A drill that an operator has aborted, or that never began, says nothing about its service.
+/// Returns each service's newest finished drills. Drills that were aborted or never started are
+/// skipped, because they show nothing about the service.
 pub(in crate::decide) fn last_drills(state: &ReplicatedState) -> LastDrills<'_> {
     let mut last = LastDrills::new();
     for (id, row) in state.drills().iter().filter(|(_, it)| it.stage == DrillStage::Over) {
@@ -61,15 +65,16 @@ impl LastDrill<'_> {
     }
 }
 
-/// The room on the fuller disk; `None`: unknown. Agents measure only while the server runs. Older ones know
-/// the data's disk alone.
+/// Returns the free space on the instance's fullest disk, or `None` if unknown. Agents measure it
+/// only while the server runs, and older agents measure only the data disk.
 pub(in crate::decide) fn free_bytes(seen: &Observation) -> Option<u64> {
     let data = (seen.disk_free_bytes > 0).then_some(seen.disk_free_bytes);
     let least = seen.gauges.min_free_bytes.into_iter().chain(data).min();
     least.filter(|_| matches!(seen.run_state, ServerRunState::Primary | ServerRunState::Standby))
 }
 
-/// The problem of an instance whose fencer is not armed.
+/// Returns the problem for an instance whose fencer is not guaranteed to kill the server when the
+/// lease expires.
 pub fn weak_fencer_problem(instance: &InstanceName) -> HealthProblem {
     HealthProblem::new(
         Code::FencerWeak,
@@ -137,7 +142,8 @@ impl HealthEvidence<'_> {
     fn fencer_problem(&self, instance: &InstanceName, seen: &Observation) -> Option<HealthProblem> {
         let is_weak = self.role?.instances.get(instance)?.fencer == FencerGuarantee::Weak;
         let (took_ms, budget_ms) = (seen.fencer.slowest_fence_ms, seen.fencer.fence_budget_ms);
-        // A fence above its budget makes a fencer weak too, and that has another fix.
+        // A fencer also loses its guarantee if fencing took longer than its time budget, but that
+        // case needs a different fix.
         let (code, what, next) = if is_weak && took_ms <= budget_ms {
             return Some(weak_fencer_problem(instance));
         } else if took_ms.saturating_mul(2) > budget_ms {

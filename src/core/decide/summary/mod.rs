@@ -1,7 +1,9 @@
-//! The health summary of a service: does it take writes, what would a failure lose, and what must an
-//! operator do (docs/status.md). Its problems are the one list that screens, alerts and metrics show.
+//! Builds the health summary of a service: whether it accepts writes, what a failure would lose,
+//! and what an operator must do (docs/status.md). Status screens, alerts and metrics all show the
+//! summary's list of problems.
 //!
-//! A summary rests on what agents have measured lately, and never on an old report. No decision reads it.
+//! A summary is based on the agents' recent measurements, never on an old report. No failover
+//! decision depends on it.
 
 mod code;
 mod evidence;
@@ -41,13 +43,14 @@ use crate::spec::TopologyKind;
 use crate::state::service::DeclaredService;
 use crate::time::{ClockReading, WallMs};
 
-/// The leader notes this often which problems are there, for the time of their beginning.
+/// Interval at which the leader records which problems exist, so that it can tell when each began.
 const PROBLEM_SCAN_INTERVAL_MS: u64 = 10_000;
-/// A proposal can lose a race once. A refusal that lasts this long is a problem, and ends after this time
-/// without another one.
+/// How long the leader's proposals must keep being refused before that is shown as a problem, since
+/// a single refusal may be a lost race. The problem clears after the same time without a refusal.
 const REFUSAL_WINDOW_MS: u64 = 2_000;
 
-/// The leader's memory for durations and lags. A new leader begins without it, and shows lower bounds.
+/// Builds health summaries, and keeps the samples needed for durations and lags in the Raft
+/// leader's memory. A new leader starts without samples, so it shows lower bounds.
 #[derive(Clone, Debug, Default)]
 pub struct HealthSummarizer {
     term: Option<u64>,
@@ -60,22 +63,24 @@ pub struct HealthSummarizer {
 #[derive(Clone, Debug, Default)]
 struct ServiceHealthHistory {
     period: Option<AvailabilityPeriod>,
-    /// The last test commit of a primary that took writes.
+    /// Time of the last successful test commit on a primary that was accepting writes.
     committed_at: Option<WallMs>,
     wal: WalHistory,
     replay: ReplayProgress,
     /// When this leader first saw each problem.
     problems: BTreeMap<(Code, Option<InstanceName>), WallMs>,
-    /// A problem that no report shows, and the first and the last time that the leader met it.
+    /// A problem that the leader ran into itself and that no agent reports, with its first and
+    /// latest occurrence.
     recurring_problem: Option<(HealthProblem, ClockReading, ClockReading)>,
 }
 
-/// A time in which a service has been known to take writes, or has not.
+/// A period during which a service was continuously known to accept writes, or continuously not.
 #[derive(Clone, Copy, Debug)]
 struct AvailabilityPeriod {
     is_ok: bool,
     since: WallMs,
-    /// This leader saw the period begin.
+    /// True if this leader saw the period begin. Otherwise the period may have begun before
+    /// `since`.
     is_exact: bool,
 }
 
@@ -98,7 +103,8 @@ impl ServiceHealthHistory {
 }
 
 impl HealthSummarizer {
-    /// Samples each service. Durations and lags are as exact as these calls are frequent.
+    /// Samples the health of each service. The precision of durations and lags depends on how often
+    /// this is called.
     pub fn sample(&mut self, view: &LeaderView<'_>) {
         if self.term != view.term {
             *self = Self { term: view.term, ..Self::default() };
@@ -135,7 +141,8 @@ impl HealthSummarizer {
         }
     }
 
-    /// The log has refused a proposal of the leader about the role of this service.
+    /// Records that the state machine refused one of the leader's proposals about this service's
+    /// primary role.
     pub fn record_refusal(&mut self, service: &ServiceName, why: Reason, now: ClockReading) {
         let (what, next) = (reason!(health_proposal_refused, why), reason!(next_explain, service));
         self.record_recurring_problem(
@@ -145,7 +152,8 @@ impl HealthSummarizer {
         );
     }
 
-    /// The list has this problem while the leader meets it again and again.
+    /// Records one occurrence of a problem that the leader ran into. The summary lists the problem
+    /// while it keeps recurring.
     pub(super) fn record_recurring_problem(
         &mut self,
         service: &ServiceName,
@@ -157,7 +165,7 @@ impl HealthSummarizer {
         *met = Some((problem, lasting.map_or(now, |(_, first, _)| first), now));
     }
 
-    /// The summaries of these services, except those without a primary by design.
+    /// Returns the summaries of `services`, skipping those that by design have no primary.
     pub fn summarize_all<'a>(
         &'a self,
         view: &'a LeaderView<'a>,
@@ -180,7 +188,8 @@ impl HealthSummarizer {
             self.services.get(name).filter(|_| is_of_term).cloned().unwrap_or_default();
         let (writes, cause) = evidence.diagnose_writes();
         evidence.sample_wal(&mut memory.wal);
-        // A primary whose agent alone is silent may have written much since its last report.
+        // If only the primary's agent is down, the primary may have written a lot of WAL since the
+        // last report.
         let runs_unseen =
             writes == WriteAvailability::Unknown && evidence.primary_report().is_none();
         if runs_unseen {

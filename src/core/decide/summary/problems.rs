@@ -1,4 +1,5 @@
-//! The problems of a service beside the cause of an outage, each with the operator's next step.
+//! Lists a service's problems other than the cause of an outage, each with the operator's next
+//! step.
 
 use std::collections::BTreeMap;
 
@@ -24,20 +25,25 @@ use crate::state::windows::WindowKind;
 
 /// A standby that streams and is this far behind, in receiving or in replay, slows a failover.
 const LAGGING_BYTES: u64 = 64 << 20;
-/// The packaged timer takes a backup each day, so this allows for a slow one.
+/// Age at which the newest backup is reported as old. The packaged timer runs daily, and the extra
+/// 12 hours allow for a slow backup.
 const BACKUP_OLD_MS: u64 = 36 * 3_600_000;
-/// A primary archives a segment each minute, but its agent lists a large archive seldom.
+/// Delay at which the WAL archive is reported as behind. A primary archives a segment every minute,
+/// but its agent rarely lists a large archive.
 const ARCHIVE_BEHIND_MS: u64 = 3_600_000;
-/// An agent that is refused tries again within seconds, so its refusal is among the newest audit records.
+/// Number of recent audit records searched for refused agents. A refused agent retries within
+/// seconds, so its refusal is always recent.
 const AUDIT_RECORDS_SEARCHED: usize = 200;
 
 /// This many outages within [`REPEATED_WITHIN_MS`] are a repeated failure.
 const REPEATED_COUNT: usize = 3;
 const REPEATED_WITHIN_MS: u64 = 3_600_000;
-/// A shorter outage without a failover is a hiccup of a busy disk.
+/// Shortest outage without a failover that counts toward a repeated failure. Shorter ones are
+/// usually stalls of a busy disk.
 const MIN_COUNTED_OUTAGE_MS: u64 = 2_000;
 
-/// Open approval requests, drills and refused agents. Finding them takes one pass over all rows.
+/// An index of open approval requests, drills and refused agents. It is built once for all
+/// services, because that takes a scan of the whole state.
 pub(super) struct ActivityIndex<'a> {
     requests: BTreeMap<&'a str, Vec<ApprovalRequest<'a>>>,
     drills: BTreeMap<&'a ServiceName, Revision>,
@@ -50,13 +56,14 @@ impl<'a> ActivityIndex<'a> {
     pub fn of(state: &'a ReplicatedState) -> Self {
         let mut requests = BTreeMap::<_, Vec<_>>::new();
         for request in state.approval_requests().filter(|it| it.is_open) {
-            // The request of a pair is shown with its lost site.
+            // A takeover request of an active-active pair is shown under the service that was lost.
             let site = request.from.filter(|_| request.subject == ApprovalSubject::Takeover);
             requests.entry(site.unwrap_or(request.service.as_str())).or_default().push(request);
         }
         let mut refusals = BTreeMap::new();
         for record in state.audit().records().rev().take(AUDIT_RECORDS_SEARCHED) {
-            // An accepted agent can still be too late with its part of a role change.
+            // Ignore refused role commands: an agent that the coordinators accept can still send
+            // one too late.
             if matches!(record.outcome.code(), Some("refused" | "refused_times"))
                 && !record.what.starts_with("role.")
             {
@@ -74,7 +81,8 @@ pub(super) fn describe_condition(instance: &InstanceName, found: &InstanceCondit
 }
 
 impl HealthEvidence<'_> {
-    /// Adds to the cause of an outage, in the order in which an operator needs them.
+    /// Appends the service's other problems after the cause of any outage, in the order in which an
+    /// operator needs them.
     pub fn add_problems(&self, summary: &mut ServiceSummary, open: &ActivityIndex<'_>) {
         let mut found = self.aftermath_problems();
         found.extend(self.operation_problems(summary.writes, open));
@@ -103,7 +111,8 @@ impl HealthEvidence<'_> {
         summary.problems.extend(found);
     }
 
-    /// In a time of maintenance, a problem that the work explains is at most a warning, and pages no one.
+    /// During a maintenance window, marks the problems that maintenance explains as planned and
+    /// lowers them to at most a warning, so that they page nobody.
     pub fn allow_for_maintenance(&self, problems: &mut [HealthProblem]) {
         let is_planned = self.view.state.windows().values().any(|row| {
             row.spec.kind == WindowKind::Maintenance
@@ -120,7 +129,8 @@ impl HealthEvidence<'_> {
 
     fn condition_problems(&self, summary: &ServiceSummary) -> Vec<HealthProblem> {
         let mut found = Vec::new();
-        // A host that does not answer is a problem of its own, and not one of each other instance.
+        // An unreachable host is reported once as its own problem, not again for each instance that
+        // cannot reach it.
         let all_report = summary.instances.iter().all(|it| it.state != InstanceState::Silent);
         for one in &self.spec.instances {
             let is_primary = summary.primary.as_ref() == Some(&one.name);
@@ -161,7 +171,8 @@ impl HealthEvidence<'_> {
         })
     }
 
-    /// The detail of most conditions has the way out.
+    /// Returns the operator's next step for a condition. Most conditions need none, because their
+    /// detail text includes the fix.
     fn condition_next_step(&self, kind: ConditionKind) -> Reason {
         match kind {
             ConditionKind::DiskFull => self.free_space_step(),
@@ -185,7 +196,8 @@ impl HealthEvidence<'_> {
         let (Some(backup), Some((_, until))) =
             (restorable.newest_backup, restorable.windows.last())
         else {
-            // The agent takes that backup, and its condition tells of it.
+            // After a gap in the archive, the agent takes a backup itself, and the `ArchiveGap`
+            // condition already reports that.
             let has_gap =
                 self.primary_report().and_then(|it| it.condition(ConditionKind::ArchiveGap));
             let missing = back_up(Code::BackupMissing, reason!(health_backup_missing));
@@ -201,7 +213,8 @@ impl HealthEvidence<'_> {
         all.into_iter().filter_map(|(holds, problem)| holds.then_some(problem)).collect()
     }
 
-    /// The agents that the nodes have refused since their last report. Their hosts run.
+    /// Returns a problem for each agent that the coordinators have refused since its last report.
+    /// The hosts of these agents are running.
     fn refused_agents(&self, open: &ActivityIndex<'_>) -> Vec<HealthProblem> {
         let service = &self.spec.name;
         let refused = |instance: &InstanceName| {
@@ -373,7 +386,8 @@ impl HealthEvidence<'_> {
         })
     }
 
-    /// Why the last renewal does not promise the declared hard RPO, with the next step.
+    /// Returns why the primary's last lease renewal does not guarantee the declared hard RPO, and
+    /// the operator's next step.
     fn why_rpo_unproven(&self, writes: WriteAvailability) -> Option<(Reason, Reason)> {
         let (service, state) = (&self.spec.name, self.view.state);
         self.spec.policy.placement.hard_rpo_ms()?;
@@ -398,7 +412,8 @@ impl HealthEvidence<'_> {
         } else if blocks {
             (reason!(rpo_passed), Reason::NONE)
         } else {
-            // The next renewal has the promise, or commits wait by then.
+            // Not a problem: either the next renewal guarantees the RPO, or commits are blocked by
+            // then.
             return None;
         })
     }
@@ -416,7 +431,8 @@ impl HealthEvidence<'_> {
                 it.lag.map_or(0, |lag| lag.bytes).saturating_add(it.replay_bytes.unwrap_or(0));
             match (it.state, self.silent_quarantine(instance)) {
                 (_, Some(what)) => {
-                    // Without a primary that runs, its data may be the last copy.
+                    // While no primary is running, the quarantined instance may have the last copy
+                    // of the data, so do not suggest replacing it.
                     let next = match self
                         .primary_report()
                         .is_some_and(|it| it.run_state == ServerRunState::Primary)
@@ -433,7 +449,7 @@ impl HealthEvidence<'_> {
                             .for_instance(instance),
                     );
                 }
-                // The problem `drill_runs` names it.
+                // The problem `drill_runs` already lists this instance.
                 _ if self.stopped_by_drill().any(|it| it == instance) => {}
                 _ if refused.iter().any(|it| it.instance.as_ref() == Some(instance)) => {}
                 (InstanceState::Silent, _) if self.is_acknowledging_without_agent(instance) => {
@@ -449,7 +465,7 @@ impl HealthEvidence<'_> {
                 (InstanceState::Silent, _) => silent.push(instance),
                 (InstanceState::Streaming, _) if bytes >= LAGGING_BYTES => lagging.push(instance),
                 (InstanceState::Streaming | InstanceState::Delayed | InstanceState::Ready, _) => {}
-                // That follows from the outage.
+                // During an outage, a standby is expected not to stream.
                 (InstanceState::Runs(ServerRunState::Standby), _)
                     if !summary.writes.is_as_declared() => {}
                 (state, _) => idle

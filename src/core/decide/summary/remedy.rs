@@ -1,7 +1,8 @@
-//! The operator's next step during an outage, including the way out if a missing host never returns.
+//! Chooses the operator's next step during an outage, including what to do if a missing host never
+//! returns.
 //!
-//! A step may suggest a command only in a state in which that command makes progress. The test
-//! `roles/tests/remedies.rs` runs each one.
+//! A step may suggest a command only in a state in which that command makes progress. The tests in
+//! `roles/tests/remedies.rs` run each suggestion.
 
 use std::cmp::Reverse;
 
@@ -19,7 +20,7 @@ use crate::state::role::row::ServiceRole;
 const USUAL_FAILOVER_MS: u64 = 15_000;
 
 impl HealthEvidence<'_> {
-    /// The step when only quarantined data is left.
+    /// Returns the operator's next step if only quarantined data is left.
     pub fn last_copy_step(&self) -> Option<Reason> {
         let service = &self.spec.name;
         let is_due = self.view.state.is_down_to_last_copy(service)
@@ -27,7 +28,7 @@ impl HealthEvidence<'_> {
         is_due.then(|| reason!(next_last_copy, service, options = self.freeze_option()))
     }
 
-    /// The step while a role change depends on an approval request.
+    /// Returns the operator's next step if a failover or switchover depends on an approval request.
     pub fn approval_step(&self) -> Option<Reason> {
         let row = self.pending_role_change().filter(|row| row.to.is_none())?;
         let (asked, service) = (row.approval.as_ref()?, &self.spec.name);
@@ -37,7 +38,8 @@ impl HealthEvidence<'_> {
             None if asked.without_out => Some(reason!(next_approve_unfenced, service, id, old, to)),
             None => Some(reason!(next_approve, service, id, to)),
             Some(answer) if !answer.granted => Some(self.step_after_denial(old, to)),
-            // Such an approval only lets the failover begin, so it cannot waive a proof.
+            // Suggest no waiver: the approval either includes one already, or only lets the
+            // failover begin and cannot waive a proof.
             Some(_) if asked.without_out || asked.outlasts_renewals() => None,
             Some(_) => {
                 let lacks_proof = FailoverEvidence::of(self.view.state, service, None)?
@@ -62,7 +64,8 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// The step for a primary that is dead, hangs, or does not open.
+    /// Returns the operator's next step for a primary that is dead, hangs, or does not start
+    /// accepting clients.
     pub fn failed_primary_step(&self, primary: &InstanceName) -> Reason {
         let service = &self.spec.name;
         if let Some(row) = self.pending_role_change() {
@@ -94,7 +97,8 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// The step for a primary whose commits wait for the synchronous standby `standby`.
+    /// Returns the operator's next step for a primary whose commits wait for the synchronous
+    /// standby `standby`.
     pub fn missing_standby_step(&self, standby: &InstanceName) -> Reason {
         let service = &self.spec.name;
         let target = ServiceHealth::of(self.view, service).ok().and_then(|health| {
@@ -115,14 +119,14 @@ impl HealthEvidence<'_> {
         }
         let degrade = reason!(next_degrade, service);
         match self.recent_report(standby) {
-            // The log refuses to replace an instance whose agent is connected.
+            // The state machine refuses to replace an instance whose agent is connected.
             Some(_) => reason!(next_fix_standby, service, standby, degrade),
             None => reason!(next_replace_standby, service, standby, degrade),
         }
     }
 
-    /// The step for commits that a hard RPO blocks. After a change of the primary, a remote standby connects
-    /// only when it has replayed its WAL, which looks like a broken link.
+    /// Returns the operator's next step when a hard RPO blocks commits. After the primary changes,
+    /// a remote standby connects only once it has replayed its WAL, which looks like a broken link.
     pub fn blocked_by_rpo_step(&self, primary: &InstanceName) -> Reason {
         let otherwise = reason!(next_lift_rpo, service = self.spec.name);
         let backlogs = self.spec.remote_successors(primary).filter_map(|name| {
@@ -135,8 +139,8 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// The options with which `regent failover` can promote a standby now. `None`: no standby that could
-    /// take over reports.
+    /// Returns the command-line options with which `regent failover` can promote a standby now, or
+    /// `None` if no eligible standby is reporting.
     pub fn failover_options(&self, requested: Option<&InstanceName>) -> Option<String> {
         let (role, primary) = (self.role?, self.primary_spec()?);
         let can_lead = |one: &&InstanceSpec| {
@@ -174,14 +178,15 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// Declaring "ask" would not help, because the stricter policy stays in force until the primary has
-    /// confirmed the change.
+    /// True if the policy in force refuses a failover that exceeds the loss bound. Changing it to
+    /// "ask" during the outage would not help, because the stricter policy stays in force until the
+    /// primary confirms the change.
     fn policy_refuses_loss(&self) -> bool {
         let policy = self.view.state.policy_in_force(&self.spec.name);
         policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Refuse)
     }
 
-    /// Whether too few members of the sync set report to prove that a failover loses nothing.
+    /// True if too few synchronous standbys are reporting to prove that a failover loses nothing.
     fn lacks_sync_standbys(&self) -> bool {
         let names = self.spec.instances.iter().map(|one| &one.name);
         let reporting = names.filter(|name| self.recent_report(name).is_some());

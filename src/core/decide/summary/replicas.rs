@@ -1,4 +1,5 @@
-//! The state and the lag of each instance, and the commits that a failure would lose.
+//! Computes the replication part of a health summary: the state and lag of each instance, and the
+//! acknowledged commits that would be lost if the primary or its region failed now.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +18,16 @@ use crate::state::permits::StopCheckResult;
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::time::{ClockReading, Micros};
 
-/// Twice the time for which a query may hold up replay by PostgreSQL's default.
+/// Time without progress after which replay is reported as stuck. It is twice as long as a query
+/// may delay replay under PostgreSQL's default settings.
 const REPLAY_STUCK_MS: u64 = 60_000;
-/// Even an idle primary writes several test commits in this time.
+/// Time without a report after which an agent counts as long silent. Even an idle primary writes
+/// several test commits in this time.
 const LONG_SILENCE_MS: u64 = 15_000;
 const ONE_TEST_COMMIT_BYTES: u64 = 128;
 
-/// How far each streaming standby has replayed, and when it last advanced or had nothing to replay.
+/// For each streaming standby, the replayed LSN and the last time at which replay advanced or had
+/// no backlog.
 pub(super) type ReplayProgress = BTreeMap<InstanceName, (u64, ClockReading)>;
 
 impl HealthEvidence<'_> {
@@ -74,7 +78,8 @@ impl HealthEvidence<'_> {
         else {
             return;
         };
-        // The standby's own report is the older one, and is all that is left when the primary dies.
+        // Use each standby's own report, because it is older than the primary's view of that
+        // standby and is all that remains if the primary dies.
         let own = |it: &InstanceSpec| self.recent_report(&it.name).and_then(|seen| seen.position);
         let ends = self.spec.instances.iter().map(|it| own(it).map_or(Lsn(0), |at| at.end));
         history.add(position.end, at, ends.min().unwrap_or_default());
@@ -88,7 +93,8 @@ impl HealthEvidence<'_> {
                 && self.source_reports().all(|(_, it)| it.writable_host.is_none());
         let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
         let lag_of = |at| match history.lag_of(at) {
-            // A new leader's own samples begin with its election, and the log reaches further back.
+            // A new Raft leader has samples only since its election, while the watermarks in the
+            // Raft log reach further back.
             Some(lag) if lag.is_lower_bound => {
                 let by_log = self.lag_from_watermarks(at).map_or(lag.ms, |it| it.ms);
                 Some(Lag { ms: lag.ms.max(by_log), ..lag })
@@ -125,8 +131,9 @@ impl HealthEvidence<'_> {
         self.spec.instances.iter().map(one).collect()
     }
 
-    /// A lower bound from the watermarks in the log, for a time of which this leader has no report of the
-    /// primary. They are one renewal apart, so a shorter lag stays unknown.
+    /// Returns a lower bound of the lag from the WAL positions (watermarks) in the Raft log, which
+    /// cover the time before this leader received reports from the primary. Watermarks are one
+    /// lease renewal apart, so a shorter lag yields `None`.
     fn lag_from_watermarks(&self, received: Lsn) -> Option<Lag> {
         let health = ServiceHealth::of(self.view, &self.spec.name).ok()?;
         let newest = health.watermarks().last().filter(|it| it.at.epoch == health.role.epoch)?.at;
@@ -150,7 +157,8 @@ impl HealthEvidence<'_> {
         others.map(|region| (region.clone(), best(region))).collect()
     }
 
-    /// `runs_unseen`: the primary may take writes while its agent is silent.
+    /// Returns the acknowledged commits that would be lost if the primary failed now. `runs_unseen`
+    /// is true if the primary may be accepting writes while its agent does not report.
     pub fn primary_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> LossExposure {
         self.exposure(instances, runs_unseen, |it, primary| it.name != primary.name)
     }
@@ -160,12 +168,13 @@ impl HealthEvidence<'_> {
         let is_remote = |it: &InstanceSummary, primary: &InstanceSpec| {
             it.locality.region != primary.locality.region
         };
-        // H8: a hard RPO says nothing about a standby that is no witness.
+        // A hard RPO bounds the loss only for the standbys that confirm the primary's WAL
+        // (witnesses); see the recovery point bound rule (H8).
         let hard_rpo = case.and_then(|it| it.hard_rpo()).filter(|(_, witnesses)| {
             witnesses.iter().any(|name| self.received_lsn(name).is_some())
         });
         match (self.exposure(instances, runs_unseen, is_remote), hard_rpo) {
-            // The lag also counts the time in which commits have waited.
+            // The lag includes the time during which commits were blocked, so cap it at the RPO.
             (LossExposure::About(lag), Some((ms, _))) if lag.ms > ms => {
                 LossExposure::About(Lag { ms, is_lower_bound: false, ..lag })
             }
@@ -192,7 +201,8 @@ impl HealthEvidence<'_> {
         if runs_unseen || role.instances.keys().any(|name| role.has_untrusted_data(name)) {
             return LossExposure::Unknown;
         }
-        // Each commit is on k members of its set. So it is safe while fewer than k are missing.
+        // Each commit is stored on `k` of the synchronous standbys, so it survives as long as fewer
+        // than `k` of them are lost.
         let is_there = |name: &InstanceName| {
             left.iter().any(|it| it.name == *name) && self.received_lsn(name).is_some()
         };
@@ -201,7 +211,8 @@ impl HealthEvidence<'_> {
         if self.spec.policy.mode == ReplicationMode::Quorum
             && role.set.as_ref().is_some_and(is_safe)
         {
-            // A lag says nothing of the commits of a former set.
+            // Lag does not show whether commits acknowledged by an earlier set of synchronous
+            // standbys survive, so check those sets too.
             let is_covered = role.uncovered_sets.iter().all(is_safe);
             match self.view.facts.commits_wait(&self.spec.name, &holder.name) {
                 Some(true) if is_covered => return LossExposure::Nothing,
@@ -230,9 +241,10 @@ impl HealthEvidence<'_> {
     fn state_of(&self, name: &InstanceName) -> InstanceState {
         let Some(seen) = self.recent_report(name) else { return InstanceState::Silent };
         let row = self.role.and_then(|role| role.instances.get(name));
-        // A dead host sends no FIN, so a receiver says for long that it streams.
+        // A dead host sends no FIN, so a WAL receiver can keep reporting that it streams for a long
+        // time.
         let streams = seen.receiver.as_ref().is_some_and(|it| {
-            // While the log has no holder, any server that sends WAL may be the primary.
+            // While the Raft log records no primary, any server that sends WAL may be the primary.
             let is_of_primary =
                 self.primary_spec().is_none_or(|one| it.upstream.as_ref() == Some(&one.name));
             (is_of_primary || self.relay_of(name).is_some() || seen.source.is_some())
@@ -249,8 +261,8 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// Whether a standby still acknowledges WAL, long after the last report of its agent. A dead host sends
-    /// no FIN, so the stream alone says nothing.
+    /// True if a standby still acknowledges the primary's current WAL long after its agent last
+    /// reported. An open replication stream alone proves nothing, because a dead host sends no FIN.
     pub fn is_acknowledging_without_agent(&self, name: &InstanceName) -> bool {
         let Some((seen, end)) = self.primary_report().and_then(|it| Some((it, it.position?.end)))
         else {
@@ -266,7 +278,8 @@ impl HealthEvidence<'_> {
                 .any(|it| it.standby == *name && it.is_streaming && is_current(it.flush_lsn))
     }
 
-    /// How much of the primary's WAL a standby has. A position in another history says nothing.
+    /// Returns the LSN up to which a standby has received the primary's WAL, or `None` if that is
+    /// unknown or the standby's position may belong to another history.
     fn received_lsn(&self, name: &InstanceName) -> Option<Lsn> {
         let own = self
             .recent_report(name)

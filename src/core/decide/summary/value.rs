@@ -1,4 +1,5 @@
-//! The parts of a health summary. The words of `as_str` are an interface: scripts and metrics compare them.
+//! The data types that make up a service's health summary. The strings returned by `as_str` are a
+//! stable interface, because scripts and metrics compare them.
 
 use std::collections::BTreeMap;
 
@@ -12,34 +13,37 @@ use crate::time::WallMs;
 /// The health of one service at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSummary {
-    /// Its name.
     pub service: ServiceName,
-    /// What its instances run. Screens choose their columns and terms by it.
+    /// The engine that the instances run. The CLI chooses its columns and terms accordingly.
     pub engine: EngineKind,
     /// Whether clients can commit.
     pub writes: WriteAvailability,
-    /// Since when writes are [`Writes::Ok`], or since when they are not.
+    /// When `writes` last changed to or from [`WriteAvailability::Ok`].
     pub since: WallMs,
-    /// `false`: that began at `since` or earlier, before this leader watched.
+    /// False if the change may be older than `since`, because it happened before this Raft leader
+    /// began to observe the service.
     pub is_since_exact: bool,
-    /// The instance that has the role in the log. It may be dead.
+    /// The primary according to the Raft log. The instance may be down.
     pub primary: Option<InstanceName>,
-    /// Each declared instance.
+    /// One entry for each declared instance.
     pub instances: Vec<InstanceSummary>,
-    /// The lag of the best standby in each region but the primary's; `None`: unknown.
+    /// The lag of the most up-to-date standby in each region other than the primary's, or `None`
+    /// where it is unknown.
     pub regions: BTreeMap<String, Option<Lag>>,
-    /// The acknowledged commits that would go with the primary.
+    /// The acknowledged commits that would be lost if the primary failed now.
     pub primary_loss: LossExposure,
-    /// The same for the primary's whole region.
+    /// The acknowledged commits that would be lost if the primary's whole region failed now.
     pub region_loss: LossExposure,
-    /// `None`: the primary is silent, or has no backup program.
+    /// What can be restored from backups, or `None` if the primary does not report or has no backup
+    /// program.
     pub restorable: Option<RestorableRanges>,
-    /// Unless writes are ok, the first problem says why.
+    /// The service's current problems. If writes are not ok, the first problem gives the cause.
     pub problems: Vec<HealthProblem>,
 }
 
 impl ServiceSummary {
-    /// Whether no standby of this region reports a lag, and neither an outage nor a clone explains that.
+    /// For a region in which no standby reports a lag: true if neither an outage nor a running
+    /// clone explains the missing figure.
     pub(super) fn is_missing_lag_unexplained(&self, region: &str) -> bool {
         let clones =
             |it: &InstanceSummary| it.state == InstanceState::Runs(ServerRunState::Rebuilding);
@@ -53,53 +57,52 @@ impl ServiceSummary {
     }
 }
 
-/// Whether clients can commit.
+/// Whether clients can commit to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteAvailability {
-    /// The primary is open, and a test commit has just returned.
+    /// The primary accepts client connections, and a test commit has just succeeded.
     Ok,
-    /// There is evidence that they cannot.
+    /// There is evidence that clients cannot commit.
     Down,
-    /// There is no evidence either way.
+    /// There is no evidence of whether clients can commit.
     Unknown,
-    /// The service follows an outside primary, and takes no writes by design.
+    /// The service replicates from an external primary, and is read-only by design.
     Follows,
 }
 
 worded!(WriteAvailability { Ok = "ok", Down = "down", Unknown = "unknown", Follows = "follows" });
 
 impl WriteAvailability {
-    /// Whether the service does what it is declared for.
+    /// True if the service works as declared: it accepts writes, or it follows an external primary.
     pub const fn is_as_declared(self) -> bool {
         matches!(self, Self::Ok | Self::Follows)
     }
 }
 
-/// One thing that an operator should know.
+/// A health problem of a service that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthProblem {
-    /// Its kind.
     pub code: Code,
-    /// How urgent it is.
     pub severity: Severity,
-    /// A time of maintenance explains it, and has lowered its severity.
+    /// True if a maintenance window explains the problem and has lowered its severity.
     pub is_planned: bool,
-    /// Writes are down or unknown, and this problem neither explains that nor is critical.
+    /// True if writes are down or unknown, and this problem is neither an explanation for that nor
+    /// critical.
     pub is_minor: bool,
-    /// The one instance that it is about.
+    /// The affected instance, if the problem concerns exactly one.
     pub instance: Option<InstanceName>,
-    /// The failover or the approval request that it is about.
+    /// The id of the failover or approval request that the problem concerns, if any.
     pub operation: Option<Revision>,
-    /// It began then or earlier. Each problem of a summary has it.
+    /// The problem began at this time or earlier. Always set in a finished summary.
     pub since: Option<WallMs>,
-    /// The fact.
+    /// Description of what is wrong.
     pub what: Reason,
-    /// The operator's next step; empty: none, or the fact names it.
+    /// The operator's next step. Empty if there is none, or if `what` already contains it.
     pub next: Reason,
 }
 
 impl HealthProblem {
-    /// A problem with the usual severity of its code.
+    /// Creates a problem with the default severity of its code.
     pub fn new(code: Code, what: Reason, next: Reason) -> Self {
         let (instance, operation, since) = Default::default();
         Self {
@@ -115,7 +118,7 @@ impl HealthProblem {
         }
     }
 
-    /// Whether an operator should read it while writes are down.
+    /// True if the problem is worth an operator's attention while writes are down.
     pub(super) fn is_relevant_to_outage(&self) -> bool {
         match self.code {
             Code::Drill => self.what.code() != Some("health_drill_stopped"),
@@ -123,7 +126,7 @@ impl HealthProblem {
         }
     }
 
-    /// The same about one instance.
+    /// Returns this problem attributed to `instance`.
     #[must_use]
     pub fn for_instance(self, instance: &InstanceName) -> Self {
         Self { instance: Some(instance.clone()), ..self }
@@ -135,16 +138,17 @@ impl HealthProblem {
 pub struct Lag {
     /// Bytes of WAL.
     pub bytes: u64,
-    /// The time in which the primary wrote them.
+    /// The time that the primary took to write those bytes, in milliseconds.
     pub ms: u64,
-    /// `ms` is a lower bound: the primary is gone, or the standby fell behind before this leader watched.
+    /// True if `ms` is only a lower bound, because the primary is gone or the standby fell behind
+    /// before this Raft leader began to observe it.
     pub is_lower_bound: bool,
 }
 
 /// The acknowledged commits that a failure would lose now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossExposure {
-    /// Each commit waits for a standby that would survive.
+    /// No commit would be lost, because each commit waits for a standby that would survive.
     Nothing,
     /// The lag of the best surviving standby. This is an estimate, and not the bound of a failover.
     About(Lag),
@@ -155,8 +159,8 @@ pub enum LossExposure {
 }
 
 impl LossExposure {
-    /// The loss as a single number, for a metric. A lower bound is none, because it can be zero however much
-    /// is at stake.
+    /// Returns the loss in milliseconds, for a metric, or `None` if it is unknown. A lower bound
+    /// also yields `None`, because it can be zero however much data is at risk.
     pub const fn known_ms(self) -> Option<u64> {
         match self {
             Self::Nothing => Some(0),
@@ -166,54 +170,53 @@ impl LossExposure {
     }
 }
 
-/// One instance.
+/// The health of one instance, as part of a service's summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceSummary {
-    /// Its name.
     pub name: InstanceName,
-    /// Where it runs.
     pub locality: Locality,
-    /// Whether it is in the sync set.
+    /// True if the instance is one of the synchronous standbys.
     pub is_sync: bool,
-    /// A failover has replaced it, and nothing proves that it has stopped.
+    /// True if a failover has replaced this instance as primary, and there is no proof yet that it
+    /// has stopped.
     pub is_old_primary: bool,
-    /// The standby from which it streams, if that is not the primary.
+    /// The standby from which this instance streams (cascading replication), if any.
     pub relay: Option<InstanceName>,
-    /// The beginning of the SHA-256 of its agent's bundle of authorities.
+    /// A prefix of the SHA-256 hash of the CA bundle that the instance's agent uses.
     pub ca_bundle_hash: Option<u64>,
-    /// The programs of its last report.
+    /// The software versions in the agent's last report.
     pub versions: Option<crate::role::observe::InstanceVersions>,
-    /// What it does.
     pub state: InstanceState,
-    /// The age of its agent's last report; `None`: this leader has got none.
+    /// The age of the agent's last report, or `None` if this Raft leader has received none.
     pub report_age_ms: Option<u64>,
-    /// `None`: unknown, or it is the primary.
+    /// Replication lag, or `None` if it is unknown or the instance is the primary.
     pub lag: Option<Lag>,
-    /// WAL that a standby has received and not replayed; `None`: unknown, or it is the primary.
+    /// Bytes of WAL that the standby has received but not replayed. `None` if unknown, and for the
+    /// primary.
     pub replay_bytes: Option<u64>,
-    /// The stop check for this instance.
+    /// Whether the instance could safely be stopped now, for example for a restart.
     pub stop_check: crate::state::permits::StopCheckResult,
 }
 
-/// What an instance does.
+/// The state of an instance as shown in a health summary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstanceState {
-    /// Its agent does not report.
+    /// The instance's agent does not report.
     Silent,
-    /// It has no role until it is cloned again.
+    /// The instance gets no role until it is cloned again.
     Quarantined,
-    /// It receives the primary's WAL.
+    /// The standby is receiving the primary's WAL.
     Streaming,
-    /// It replays with its declared delay.
+    /// The standby replays WAL with its declared delay.
     Delayed,
-    /// It can start a program that has no data.
+    /// The instance is ready to start a program that has no data, and so needs no replication.
     Ready,
-    /// None of these.
+    /// Any other state, as the agent reports it.
     Runs(ServerRunState),
 }
 
 impl InstanceState {
-    /// One word.
+    /// Returns the name of the state that the CLI and metrics show.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Silent => "unknown",
@@ -227,7 +230,7 @@ impl InstanceState {
         }
     }
 
-    /// Whether it is a standby that does its part.
+    /// True if the instance is a working standby.
     pub const fn is_working_standby(self) -> bool {
         matches!(self, Self::Streaming | Self::Delayed | Self::Ready)
     }

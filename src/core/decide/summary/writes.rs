@@ -1,4 +1,5 @@
-//! Whether a service takes writes. Only a test commit that has just returned says yes.
+//! Determines whether a service accepts writes and, if not, the cause and the operator's next step.
+//! Writes are reported as ok only if a test commit by the primary's agent has just succeeded.
 
 use super::code::{Code, Severity};
 use super::evidence::HealthEvidence;
@@ -17,8 +18,8 @@ use crate::spec::InstanceSpec;
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::ServiceRole;
 
-/// A test commit counts for this long after it has returned. A resting agent begins one each 3.2 s, and its
-/// report may take 0.7 s more.
+/// How long a successful test commit counts as evidence that writes work. An idle agent starts one
+/// every 3.2 s, and its report may take another 0.7 s.
 pub const MAX_TEST_COMMIT_AGE_MS: u64 = 4_500;
 
 /// Conditions of a primary that keep clients from writing.
@@ -29,7 +30,8 @@ const WRITE_BLOCKING_CONDITIONS: [ConditionKind; 5] = [
     ConditionKind::ClientsShutOut,
     ConditionKind::ApplicationRefused,
 ];
-/// Conditions that keep the agent from testing, while the sessions of clients may work.
+/// Conditions that prevent the agent's test commits, although existing client sessions may still
+/// work.
 const TEST_BLOCKING_CONDITIONS: [ConditionKind; 2] =
     [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
 
@@ -43,14 +45,14 @@ fn unknown(what: Reason, next: Reason) -> WriteDiagnosis {
     (WriteAvailability::Unknown, Some(HealthProblem::new(Code::WritesUnknown, what, next)))
 }
 
-/// Writes are unknown, and that is as urgent as an outage.
+/// Reports write availability as unknown, with the same critical severity as an outage.
 fn maybe_down(what: Reason, next: Reason) -> WriteDiagnosis {
     let problem = HealthProblem::new(Code::WritesUnknown, what, next);
     (WriteAvailability::Unknown, Some(HealthProblem { severity: Severity::Critical, ..problem }))
 }
 
 impl HealthEvidence<'_> {
-    /// The answer, with its cause unless it is yes.
+    /// Returns whether the service accepts writes, with the cause unless writes are ok.
     pub fn diagnose_writes(&self) -> WriteDiagnosis {
         if let Some(answer) = self.diagnose_follower() {
             return answer;
@@ -58,7 +60,8 @@ impl HealthEvidence<'_> {
         let (writes, cause) = self.diagnose_from_reports();
         let cause = cause.map(|cause| {
             let cause = self.refine_cause(writes, cause);
-            // A new certificate ends the outage without a failover, unless the primary is fenced already.
+            // A new TLS certificate ends the outage without a failover, unless the primary is
+            // already being fenced.
             let can_renew = cause.next.code() == Some("next_renew_agent")
                 && self.role.is_some_and(|role| role.fence.is_none());
             let decision = self.last_copy_step().or_else(|| self.approval_step());
@@ -67,7 +70,8 @@ impl HealthEvidence<'_> {
         (writes, cause)
     }
 
-    /// A quarantine or an expired certificate explains why the primary's agent does not report.
+    /// Replaces `cause` with a more specific one if a quarantine or an expired TLS certificate
+    /// explains why the primary's agent does not report.
     fn refine_cause(&self, writes: WriteAvailability, cause: HealthProblem) -> HealthProblem {
         let Some((role, primary)) = self.role.zip(self.primary_spec().map(|it| &it.name)) else {
             return cause;
@@ -83,7 +87,9 @@ impl HealthEvidence<'_> {
         HealthProblem { what: lost_route.unwrap_or(what), next, ..cause }
     }
 
-    /// A takeover that has begun follows a stop of the source, so clients wait for it.
+    /// Diagnoses a service that follows an external primary, and returns `None` for any other
+    /// service. A takeover begins after the external primary has been stopped, so writes are down
+    /// until it ends.
     fn diagnose_follower(&self) -> Option<WriteDiagnosis> {
         let service = &self.spec.name;
         if self.view.state.external_primary(service)?.begun.is_some() {
@@ -116,7 +122,8 @@ impl HealthEvidence<'_> {
             return down(self.unreachable_reason(holder), self.failed_primary_step(primary));
         }
         if role.fence.is_some() {
-            // E5: without its agent, nothing stops a primary whose fencer a pause has disarmed.
+            // A pause removes the fencer's deadline (maintenance pause rule, E5), so nothing stops
+            // this primary while its agent is gone.
             return match self.recent_report(primary).is_none() && self.is_disarmed() {
                 true => maybe_down(
                     reason!(health_fenced_disarmed, primary),
@@ -152,7 +159,8 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// After a restore of the coordinators, a primary may run that the log does not know.
+    /// Diagnoses a service for which the Raft log records no primary. After the coordinators were
+    /// restored from a backup, a primary may nevertheless be running.
     fn diagnose_without_primary(&self) -> WriteDiagnosis {
         let service = &self.spec.name;
         let explain = reason!(next_explain, service);
@@ -189,7 +197,8 @@ impl HealthEvidence<'_> {
             .is_some_and(|it| it.has_renewed_in_pause())
     }
 
-    /// Clients that ask the agents may still write, so a lost route does not prove that writes are down.
+    /// Diagnoses a primary whose agent does not report. A lost write route does not prove that
+    /// writes are down, because clients that query the agents directly may still write.
     fn diagnose_silent_primary(
         &self,
         role: &ServiceRole,
@@ -212,7 +221,8 @@ impl HealthEvidence<'_> {
         unknown(what, reason!(next_check_agent, instance = primary))
     }
 
-    /// How long ago the primary's agent was stopped with a grace period (E6), if that has not ended.
+    /// Returns how long ago the primary's agent was stopped, or `None` unless the shutdown grace
+    /// period (E6) is still running.
     fn grace_age_ms(&self, primary: &InstanceName) -> Option<u64> {
         let LeaderView { state, facts, now, .. } = *self.view;
         let is_recorded =
@@ -228,7 +238,9 @@ impl HealthEvidence<'_> {
         failsafe_routes::route_remaining_ms(state, facts, &self.spec.name, now).is_some()
     }
 
-    /// Adds to `why` that the primary has lost its write route together with its lease (K9), if it has.
+    /// Extends `why` to say that the primary lost its write route when its lease expired. Returns
+    /// `None` if the primary still has a lease, or keeps the route under the failsafe write route
+    /// rule (K9).
     fn lost_route_reason(&self, role: &ServiceRole, why: &Reason) -> Option<Reason> {
         if role.lease.is_some() || self.is_failsafe_confirmed() {
             return None;
@@ -256,7 +268,8 @@ impl HealthEvidence<'_> {
         self.spec.instances.iter().map(|it| &it.name).filter(streams).collect()
     }
 
-    /// The time since the primary's last test commit returned; `None`: it failed, or there was none.
+    /// Returns the time since the primary's last test commit succeeded, or `None` if it failed or
+    /// there was none.
     fn commit_age_ms(&self) -> Option<u64> {
         let fact = self.recent_fact(&self.primary_spec()?.name)?;
         let commit =
@@ -264,8 +277,9 @@ impl HealthEvidence<'_> {
         Some(commit.age_ms.saturating_add(fact.age(self.view.now).as_ms()))
     }
 
-    /// The age of the moment from which an outage would count. The last test commit of a resting agent would
-    /// add seconds to each switchover, so its last report without a doubt counts.
+    /// Returns the time since the primary was last known to be healthy, which is when an outage
+    /// would start to count. For an idle agent this is its last report, because its infrequent test
+    /// commits would add seconds to each switchover.
     pub fn last_healthy_age_ms(&self) -> Option<u64> {
         let fact = self.recent_fact(&self.primary_spec()?.name)?;
         match fact.observation.idle_interval_ms {
@@ -304,7 +318,8 @@ impl HealthEvidence<'_> {
             let found = held.find(|it| !it.is_test_commit_locked)?;
             Some(super::problems::describe_condition(primary, found))
         };
-        // A busy disk is called stalled after half a second, while commits may still return.
+        // A busy disk is reported as stalled after half a second, although commits may still
+        // succeed.
         let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= MAX_TEST_COMMIT_AGE_MS / 3);
         let stalled = first_of(&[ConditionKind::DiskStalled]).filter(|_| !is_quick);
         let is_stalled = stalled.is_some();
@@ -344,7 +359,8 @@ impl HealthEvidence<'_> {
         }
     }
 
-    /// The answer if too few synchronous standbys stream from the primary.
+    /// Reports writes as down if too few synchronous standbys stream from the primary, and returns
+    /// `None` otherwise.
     fn diagnose_missing_standbys(
         &self,
         role: &ServiceRole,
@@ -383,8 +399,9 @@ impl HealthEvidence<'_> {
         sights.any(|it| it.instance == *primary && it.has_failed())
     }
 
-    /// One dead host is not a dead region. A refused connection suggests a live host, but it does not
-    /// prove that the server has stopped, because a firewall may have sent it.
+    /// Describes an unreachable primary, and distinguishes a dead host from a dead region. A
+    /// refused connection suggests a live host, but does not prove that the server has stopped,
+    /// because a firewall may have refused it.
     fn unreachable_reason(&self, holder: &InstanceSpec) -> Reason {
         let (primary, region) = (&holder.name, &holder.locality.region);
         let there = self.spec.instances.iter().filter(|it| it.locality.region == *region);
@@ -399,8 +416,9 @@ impl HealthEvidence<'_> {
     }
 }
 
-/// The agent's own account of a server that does not run. It reports `starts_fail` only after several
-/// attempts, so the error of the last attempt has to do until then.
+/// Returns the agent's explanation of why its server is not running. The agent reports
+/// `are_starts_failing` only after several attempts, so the error of the last attempt is used until
+/// then.
 fn start_failure_cause(seen: &Observation) -> Option<&str> {
     let causes = [ConditionKind::StartsFail, ConditionKind::DiskFull, ConditionKind::ConfigInvalid];
     let condition = causes.into_iter().find_map(|kind| seen.condition(kind));

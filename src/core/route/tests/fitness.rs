@@ -1,4 +1,4 @@
-//! Which standbys take reads, over time.
+//! Tests which standbys are eligible for reads as their health and lag change over time.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::id::Epoch;

@@ -1,4 +1,4 @@
-//! The table in each state of a role, as kept in `testdata/routes.golden`.
+//! Checks the routing table for each role state of a service against `testdata/routes.golden`.
 #![allow(clippy::unwrap_used)]
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

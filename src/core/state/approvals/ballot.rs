@@ -1,4 +1,6 @@
-//! Counts the votes on an approval request of any kind (protocol.md H1).
+//! Records and counts the votes on an approval request of any kind. It enforces the distinct
+//! approvers rule (H1): each person has one vote, and with `two_person` the requester cannot
+//! approve.
 
 use crate::authz::Principal;
 use crate::id::Revision;
@@ -15,8 +17,8 @@ use crate::state::role::approval_request::{
 use crate::state::role::row::{Approval, ApprovalAnswer};
 use crate::time::WallMs;
 
-/// Adds the word of the caller to a question. `requester` is the principal that caused it, with what it asked
-/// for. Returns the outcome for the audit chain.
+/// Adds the caller's vote to an approval request, and returns the outcome for the audit chain.
+/// `requester` is the principal that started the operation, paired with the kind of that operation.
 pub(in crate::state) fn add_vote(
     tx: &Transaction<'_>,
     approval: &mut Approval,
@@ -62,7 +64,8 @@ fn check_not_requester((requester, kind): (&str, &str), by: &Principal) -> Resul
     })
 }
 
-/// A denial is final. A granted approval can still be withdrawn, or widened to an unproven fence.
+/// Rejects a vote on a request that is already decided. A denial is final, but a granted approval
+/// can still be withdrawn, or extended to waive the fencing proof.
 fn check_still_votable(approval: &Approval, say: VoteChoice) -> Result<(), Rejection> {
     let Some(ApprovalAnswer { by, granted, .. }) = &approval.answer else { return Ok(()) };
     if *granted
@@ -74,7 +77,7 @@ fn check_still_votable(approval: &Approval, say: VoteChoice) -> Result<(), Rejec
     Err(too_late_rejection(reason!(answered_already, by, said)))
 }
 
-/// Keeps the newest word of each person.
+/// Stores the vote of `by`, replacing any earlier vote by the same person.
 fn store_vote(
     terms: &mut ApprovalTerms,
     by: &Principal,
@@ -103,7 +106,7 @@ fn store_vote(
     }
 }
 
-/// Sets the answer by the votes. Returns the outcome for the audit chain.
+/// Decides the request from its votes, and returns the outcome for the audit chain.
 fn tally_votes(
     approval: &mut Approval,
     terms: &ApprovalTerms,
@@ -136,7 +139,8 @@ fn tally_votes(
     }
 }
 
-/// Refuses a vote for `id` on a request that has replaced that one, or that is void.
+/// Rejects a vote for request `id` if a newer request has replaced it, or if the request is
+/// withdrawn or stale.
 pub(in crate::state) fn check_request_current(
     approval: &Approval,
     id: Revision,

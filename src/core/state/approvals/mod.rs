@@ -1,7 +1,9 @@
-//! Approval requests of all kinds (protocol.md H): a role change, a takeover, a cutover, a weaker policy.
+//! Lists approval requests and dispatches votes, for role changes, takeovers, cutovers and policy
+//! changes that weaken a guarantee.
 //!
-//! A request lives in the row that waits for it, so that one entry counts the last yes and acts on it. All
-//! kinds share the type [`Approval`], the count in `ballot`, one command, and one list.
+//! Each request is stored in the row that waits for it, so that a single log entry counts the last
+//! vote and acts on the result. All kinds share the type [`Approval`], the vote counting in
+//! `ballot`, one command and one list.
 
 pub(super) mod ballot;
 
@@ -21,40 +23,44 @@ use crate::limits::MAX_TEXT_BYTES;
 use crate::reply::{Rejection, Reply};
 use crate::role::RoleChangePhase;
 
-/// What waits for an approval.
+/// The operation or change that waits for an approval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApprovalSubject {
     /// The failover or switchover with this id.
     RoleChange(Revision),
-    /// The takeover of a lost site. It has the id of the request.
+    /// The takeover from the lost site of an active-active pair. The takeover has the same id as
+    /// the request.
     Takeover,
     /// The cutover with this id.
     Cutover(Revision),
-    /// A weaker policy.
+    /// A policy change that weakens a guarantee of the service.
     Policy,
-    /// The takeover from an outside primary. It has the id of the request.
+    /// The takeover from an external primary, which Regent does not manage. The takeover has the
+    /// same id as the request.
     Source,
 }
 
-/// An approval request, and what it belongs to.
+/// An approval request, together with the service and the operation that it belongs to.
 #[derive(Clone, Debug)]
 pub struct ApprovalRequest<'a> {
-    /// The service or pair.
+    /// Name of the service or active-active pair.
     pub service: &'a ServiceName,
-    /// What waits for it.
+    /// The operation or change that waits for this request.
     pub subject: ApprovalSubject,
-    /// The kind of that operation, or `policy`.
+    /// The kind of the waiting operation, such as `takeover`, or `policy` for a policy change.
     pub kind: &'static str,
-    /// The primary or the site that a yes gives up.
+    /// The primary or site that loses its role if the request is approved; `None` if the request
+    /// specifies none.
     pub from: Option<&'a str>,
-    /// The question, its terms and its votes.
+    /// The request's text, terms and votes.
     pub approval: Cow<'a, Approval>,
-    /// Whether it waits for votes.
+    /// True if the request is still waiting for votes.
     pub is_open: bool,
 }
 
 impl ReplicatedState {
-    /// The approval requests of all kinds that the rows still hold.
+    /// Returns the approval requests of all kinds that are still stored, including those already
+    /// decided.
     pub fn approval_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
         self.role_change_requests()
             .chain(self.site_takeover_requests())
@@ -179,7 +185,8 @@ pub(super) fn run(
 }
 
 impl ApprovalRequest<'_> {
-    /// The instance that a yes would make primary; `None`: the request names none.
+    /// Returns the instance that an approval would make primary, or `None` if the request has no
+    /// candidate.
     pub fn candidate(&self) -> Option<&str> {
         let has_loss = self.approval.terms.as_ref().is_some_and(|it| it.least.is_some());
         let names_one = self.subject != ApprovalSubject::Policy
@@ -187,7 +194,8 @@ impl ApprovalRequest<'_> {
         names_one.then_some(self.approval.candidate.as_str())
     }
 
-    /// The number by which alerts know it. A role change may ask again with other figures, and keeps it.
+    /// Returns the id under which alerts refer to this request. A role change uses its operation
+    /// id, which stays the same if it repeats the request with different figures.
     pub fn id(&self) -> Revision {
         match self.subject {
             ApprovalSubject::RoleChange(id) => id,

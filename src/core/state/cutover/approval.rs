@@ -1,7 +1,8 @@
-//! The approval of a cutover that loses data (protocol.md H).
+//! Handles the approval of a cutover that loses data or would share a WAL archive. The request is
+//! created in the stage `ask`.
 //!
-//! The request opens with the stage `ask`. A yes must still count when the writes stop, so a request that
-//! expires during the stage `ready` is asked again, and the cutover waits there.
+//! The approval must still be valid when writes stop; see the restore approval rule (R5). If it
+//! expires during the stage `ready`, a new request replaces it and the cutover waits in that stage.
 
 use super::CutoverUpdate;
 use crate::cutover::CutoverPhase;
@@ -47,7 +48,8 @@ pub(in crate::state) fn renew_stale_request(
 }
 
 impl CutoverUpdate<'_, '_> {
-    /// Opens the request when it is due.
+    /// Returns true if the cutover must wait for approvers. Creates the approval request if one is
+    /// due, and replaces a stale one.
     pub(super) fn waits_for_approvers(&mut self) -> bool {
         let rules = &self.service.spec.policy.approvals;
         if self.tx.feature_level() < APPROVALS_LEVEL {
@@ -104,7 +106,7 @@ impl CutoverUpdate<'_, '_> {
         let mut asked =
             self.row.binding_approval().ok_or_else(|| self.no_approval_needed_error())?.clone();
         ballot::check_request_current(&asked, id.unwrap_or(asked.id), rules, self.tx.proposed_at)?;
-        // A cutover has no fence whose proof a yes could waive.
+        // A cutover does not fence a primary, so there is no fencing proof for the vote to waive.
         let say = if say == VoteChoice::YesUnproven { VoteChoice::Yes } else { say };
         let outcome = ballot::add_vote(
             self.tx,
@@ -131,7 +133,8 @@ impl CutoverUpdate<'_, '_> {
         Ok(self.save())
     }
 
-    /// A yes that names the cutover. It counts for the newest request.
+    /// Applies an approval that refers to the cutover's id instead of a request id. The vote counts
+    /// for the newest request.
     pub(super) fn approve(mut self, reason: &Reason) -> Result<Reply, Rejection> {
         check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
         if self.tx.feature_level() >= APPROVALS_LEVEL {

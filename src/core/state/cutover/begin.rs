@@ -1,4 +1,6 @@
-//! Whether a cutover may begin, and which instance builds its copy.
+//! Starts a cutover (a restore, an upgrade, or the return to or removal of retained data). It
+//! checks that the service is ready, and chooses the builder: the instance that builds the staged
+//! copy of the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,7 +89,8 @@ pub(super) fn begin(
     Ok(run.save())
 }
 
-/// As [`begin`], for a restore with a chosen history or backup. An older agent would overlook the choice.
+/// Like [`begin`], but for a restore with a chosen timeline history or backup. Refused if any agent
+/// is too old, because that agent would ignore the choice.
 pub(super) fn begin_with_source(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -124,7 +127,8 @@ pub(super) fn begin_with_source(
     Ok(reply)
 }
 
-/// Nothing else works on the data of the service.
+/// Rejects a new cutover if another cutover or a maintenance operation is unfinished, or if the
+/// service is part of an active-active pair.
 fn check_service_idle(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -146,7 +150,8 @@ fn check_service_idle(
     Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by })
 }
 
-/// The role, if each declared instance has an agent that can report.
+/// Returns the service's role state, or an error if a declared instance has never started its agent
+/// or is quarantined.
 fn require_all_agents(tx: &Transaction<'_>, spec: &ServiceSpec) -> Result<ServiceRole, Rejection> {
     let role = tx.tables().roles().get(&spec.name);
     let is_absent = |name: &&InstanceName| {
@@ -165,7 +170,8 @@ fn require_all_agents(tx: &Transaction<'_>, spec: &ServiceSpec) -> Result<Servic
     }
 }
 
-/// The primary, because its host has the newest WAL. Without one, the instance with the highest priority.
+/// Chooses the instance that builds the staged copy. The primary is preferred because its host has
+/// the newest WAL; otherwise the eligible instance with the highest priority is chosen.
 fn choose_builder(spec: &ServiceSpec, role: &ServiceRole) -> Option<InstanceName> {
     let able = spec.instances.iter().filter(|one| spec.can_be_primary(one));
     let rank = |one: &&crate::spec::InstanceSpec| {
@@ -174,7 +180,8 @@ fn choose_builder(spec: &ServiceSpec, role: &ServiceRole) -> Option<InstanceName
     able.max_by_key(rank).map(|one| one.name.clone())
 }
 
-/// A restore must not carry another service's data out of its regions.
+/// Validates the source of a restore. A delayed standby must belong to this service, and data must
+/// not be copied out of the source service's `data_regions`.
 fn check_restore_source(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,

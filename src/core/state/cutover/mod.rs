@@ -1,8 +1,9 @@
-//! The cutovers table (protocol.md R). The last report of a stage begins the next one in the same entry, so
-//! a cutover needs the leader only when an agent is lost.
+//! State machine for cutovers: operations that replace a service's data directories, such as a
+//! restore or a major upgrade. The log entry with the last agent report of a stage also begins the
+//! next stage, so the Raft leader only needs to act when an agent is lost.
 //!
-//! It must never enter `Swap` before each instance has reported its server as stopped, and never give up
-//! after that.
+//! Under the final data swap rule (R4), a cutover enters `Swap` only after every instance has
+//! reported that its server has stopped, and cannot be aborted afterwards.
 
 pub(super) mod approval;
 mod begin;
@@ -33,14 +34,14 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::ServiceSpec;
 
-/// The most notes, reasons or extensions that a row keeps.
+/// Maximum number of notes, reasons or extension names that a cutover row stores.
 const MAX_LINES: usize = 200;
 
-/// What happens to a cutover.
+/// A command that begins, advances or aborts a cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[allow(missing_docs)]
 pub enum CutoverChange {
-    /// An operator asks for one.
+    /// An operator requests a cutover.
     #[n(0)]
     Begin {
         #[n(0)]
@@ -50,10 +51,10 @@ pub enum CutoverChange {
         #[n(2)]
         reason: Reason,
     },
-    /// An agent reports its part.
+    /// An agent reports its progress or result in the current stage.
     #[n(1)]
     Report(#[n(0)] CutoverReport),
-    /// An approver allows its loss.
+    /// An approver accepts the data loss that the cutover causes.
     #[n(2)]
     Approve {
         #[n(0)]
@@ -61,7 +62,7 @@ pub enum CutoverChange {
         #[n(1)]
         reason: Reason,
     },
-    /// An operator or the leader gives it up.
+    /// An operator or the Raft leader aborts the cutover.
     #[n(3)]
     GiveUp {
         #[n(0)]
@@ -69,7 +70,8 @@ pub enum CutoverChange {
         #[n(1)]
         reason: Reason,
     },
-    /// The leader waits no longer for instances that have not swapped.
+    /// The Raft leader makes `candidate` the primary, without waiting for instances that have not
+    /// swapped their data yet.
     #[n(4)]
     Grant {
         #[n(0)]
@@ -77,7 +79,7 @@ pub enum CutoverChange {
         #[n(1)]
         candidate: InstanceName,
     },
-    /// An operator asks for a restore, and chooses the history.
+    /// An operator requests a restore along a chosen timeline history.
     #[n(5)]
     BeginOn {
         #[n(0)]
@@ -89,7 +91,7 @@ pub enum CutoverChange {
         #[n(3)]
         history: ArchiveHistory,
     },
-    /// An operator asks for a restore, and chooses the backup.
+    /// An operator requests a restore from a chosen backup.
     #[n(6)]
     BeginFrom {
         #[n(0)]
@@ -116,7 +118,7 @@ impl CutoverChange {
         }
     }
 
-    /// As in the record of a refusal.
+    /// Returns the name of this command in the audit record of a refused attempt.
     pub(crate) const fn attempt(&self) -> &'static str {
         match self {
             Self::Begin { .. } | Self::BeginOn { .. } | Self::BeginFrom { .. } => "cutover.begin",
@@ -173,7 +175,9 @@ pub(super) fn run(
     }
 }
 
-/// R3: an agent that has started again has lost its staged server, and knows of no halt.
+/// Aborts a cutover that has not reached the data swap when one of the service's agents restarts.
+/// The restarted agent has lost its staged server and has forgotten any command to halt; see the
+/// cutover abort rule (R3).
 pub(super) fn abort_on_agent_restart(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -188,7 +192,7 @@ pub(super) fn abort_on_agent_restart(
     }
 }
 
-/// Refuses what would compete with an open cutover.
+/// Returns an error if the service has a cutover in progress.
 pub(super) fn check_no_open_cutover(rows: &Tables, name: &ServiceName) -> Result<(), Rejection> {
     match rows.cutovers().get(name).filter(|row| row.is_open()) {
         Some(row) => Err(Rejection::InUse {
@@ -200,7 +204,8 @@ pub(super) fn check_no_open_cutover(rows: &Tables, name: &ServiceName) -> Result
     }
 }
 
-/// The instances of a service stay as they are while a cutover counts their reports.
+/// Rejects a change to the service's instances or topology during a cutover, because the cutover
+/// counts the reports of those instances.
 pub(super) fn check_spec_change(rows: &Tables, spec: &ServiceSpec) -> Result<(), Rejection> {
     let was = rows.services().get(&spec.name);
     let is_same = was.is_none_or(|was| {
@@ -209,7 +214,7 @@ pub(super) fn check_spec_change(rows: &Tables, spec: &ServiceSpec) -> Result<(),
     if is_same { Ok(()) } else { check_no_open_cutover(rows, &spec.name) }
 }
 
-/// An instance that is removed owes no swap.
+/// Stops waiting for the data swap of instances that were removed from the declaration.
 pub(super) fn drop_removed_instances(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     let Some(was) = tx.tables().cutovers().get(&spec.name) else { return };
     let mut row = CutoverRow::clone(was);
@@ -219,21 +224,22 @@ pub(super) fn drop_removed_instances(tx: &mut Transaction<'_>, spec: &ServiceSpe
     }
 }
 
-/// The row goes with its service.
+/// Deletes the cutover row of a service that is being deleted.
 pub(super) fn delete_for_service(tx: &mut Transaction<'_>, name: &ServiceName) {
     if tx.tables().cutovers().contains_key(name) {
         tx.set_cutover(name, None);
     }
 }
 
-/// A cutover in a backup of the nodes says nothing about the directories of today.
+/// Deletes all cutover rows after the coordinators are restored, because rows from a backup do not
+/// describe the current data directories.
 pub(super) fn reset_after_restore(tx: &mut Transaction<'_>) {
     for name in tx.tables().cutovers().keys().cloned().collect::<Vec<_>>() {
         tx.set_cutover(&name, None);
     }
 }
 
-/// One cutover in one entry.
+/// A working copy of one cutover row, which is modified and saved while one log entry is applied.
 struct CutoverUpdate<'d, 'a> {
     tx: &'d mut Transaction<'a>,
     name: &'d ServiceName,
@@ -284,7 +290,8 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
         let is_due = self.row.stage == report.stage && self.row.due.contains(&instance);
         let may_fail = self.row.is_open() && self.row.stage < CutoverPhase::Swap;
         match report.said {
-            // A staged server can fail while its agent has no part in the stage.
+            // A staged server can fail even when its agent has no work in the current stage, so a
+            // failure is accepted from any instance.
             CutoverPhaseStatus::Failed(why) if may_fail => {
                 self.abort(why.iter().map(|why| reason!(about, subject = instance, why)).collect());
             }
@@ -312,7 +319,8 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
         self.row.progress.insert(instance, truncate_text(text, MAX_TEXT_BYTES).to_owned());
     }
 
-    /// Enters each stage that waits for nothing more.
+    /// Advances through the stages until one has to wait for an agent or an approval, or the
+    /// cutover ends.
     fn advance_stages(&mut self) {
         let service = self.service.clone();
         while self.row.is_open() && self.row.due.is_empty() {
@@ -383,7 +391,8 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
         self.record_audit("cutover.done", reason!(several, reasons = outcome.collect::<Vec<_>>()));
     }
 
-    /// The agents take their old orders up again. The primary's agent opens the routes.
+    /// Aborts the cutover. The agents return to their previous roles, and the primary's agent
+    /// reopens the routes.
     fn abort(&mut self, why: Vec<Reason>) {
         let mut given_up = clip_reasons(why);
         if given_up.is_empty() {

@@ -1,4 +1,5 @@
-//! The row of a service's newest cutover, and the order that each instance gets from it.
+//! The stored state of a service's most recent cutover, its sequence of stages, and the command
+//! that each agent derives from that state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,103 +20,110 @@ use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::{Approval, ServiceRole};
 use crate::time::WallMs;
 
-/// One cutover.
+/// An operation that replaces or discards a service's data directories, such as a restore or a
+/// major upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct CutoverRow {
-    /// The revision that began it.
+    /// Revision of the log entry that began the cutover.
     #[n(0)]
     pub id: Revision,
-    /// What the service gets.
+    /// The kind of cutover: a restore, an upgrade, a return to retained data, or the removal of
+    /// that data.
     #[n(1)]
     pub goal: CutoverGoal,
-    /// How far it goes.
+    /// Whether this is a dry run, a rehearsal or a complete cutover.
     #[n(2)]
     pub depth: CutoverMode,
-    /// The principal that asked.
+    /// The principal that requested the cutover.
     #[n(3)]
     pub by: String,
-    /// Why.
+    /// The reason that the requester gave.
     #[n(4)]
     pub reason: Reason,
-    /// The instance that makes the staged copy, and leads afterwards.
+    /// The instance that builds the staged copy of the data, and normally becomes primary
+    /// afterwards.
     #[n(5)]
     pub builder: InstanceName,
-    /// The epoch in which it began.
+    /// The service's epoch when the cutover began.
     #[n(6)]
     pub epoch: Epoch,
-    /// The timeline that is set aside for a restored copy.
+    /// The timeline number reserved for a restored copy.
     #[n(7)]
     pub timeline: u32,
-    /// Where it stands.
+    /// The current stage.
     #[n(8)]
     pub stage: CutoverPhase,
-    /// Each stage with its beginning.
+    /// Each stage entered so far, with its start time.
     #[n(9)]
     pub history: Vec<(CutoverPhase, WallMs)>,
-    /// The instances that have yet to report the stage.
+    /// The instances that have not yet reported that they completed the current stage.
     #[n(10)]
     pub due: BTreeSet<InstanceName>,
-    /// What each of them said last.
+    /// The latest progress message of each instance that is still working.
     #[n(11)]
     pub progress: BTreeMap<InstanceName, String>,
-    /// The plan, and what the agents have found.
+    /// Messages for the operator: the plan, and the agents' findings.
     #[n(12)]
     pub notes: Vec<Reason>,
-    /// The builder's copy.
+    /// Description of the staged copy, as reported by the instance that built it.
     #[n(13)]
     pub staged: StagedCopyInfo,
-    /// The approvers who have said yes.
+    /// Names of the approvers who have approved the cutover.
     #[n(14)]
     pub approvers: BTreeSet<String>,
-    /// The data that lies beside each data directory, of this cutover or of an earlier one.
+    /// The previous data that this cutover or an earlier one retained next to each data directory;
+    /// `None` if there is none.
     #[n(15)]
     pub kept: Option<RetainedData>,
-    /// What [`Goal::Back`] returns to.
+    /// For [`CutoverGoal::Back`], the id of the cutover whose retained data the service returns to.
     #[n(16)]
     pub returns_to: Option<Revision>,
-    /// How it ended; `None`: it goes on.
+    /// How the cutover ended; `None` while it is in progress.
     #[n(17)]
     pub end: Option<CutoverEnd>,
-    /// Its newest approval request, from feature level 18 on. `approvers` repeats the names of its votes.
+    /// The newest approval request, stored from feature level 18 on. `approvers` duplicates the
+    /// names of its voters.
     #[serde(skip)]
     #[n(18)]
     pub approval: Option<Box<Approval>>,
 }
 
-/// The data that a cutover has put aside.
+/// The previous data directories that a cutover has retained, so that the service can return to
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RetainedData {
-    /// That cutover.
+    /// Id of the cutover that retained the data.
     #[n(0)]
     pub id: Revision,
-    /// The instance whose copy was the primary's; `None`: there was no primary.
+    /// The instance that was primary when the data was retained; `None` if there was no primary.
     #[n(1)]
     pub primary: Option<InstanceName>,
-    /// When it was put aside.
+    /// When the data was retained.
     #[n(2)]
     pub at: WallMs,
 }
 
-/// The end of a cutover.
+/// When and how a cutover ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct CutoverEnd {
-    /// When.
     #[n(0)]
     pub at: WallMs,
-    /// Why it was given up; empty: it is done.
+    /// The reasons why the cutover was aborted; empty if it succeeded.
     #[n(1)]
     pub given_up: Vec<Reason>,
 }
 
 impl CutoverRow {
-    /// The approval request while it holds the cutover up, or could: until the next stage destroys data.
+    /// Returns the approval request while it can still block the cutover, which is in the stages
+    /// `Ask` and `Ready`. The stage after those is destructive.
     pub fn binding_approval(&self) -> Option<&Approval> {
         self.approval.as_deref().filter(|_| {
             self.is_open() && matches!(self.stage, CutoverPhase::Ask | CutoverPhase::Ready)
         })
     }
 
-    /// A request without votes. The notes have the loss that the agents found.
+    /// Builds an approval request without votes. Its loss figures are empty, because the loss that
+    /// the agents found is in `notes`.
     pub(in crate::state) fn new_approval_request(
         &self,
         id: Revision,
@@ -136,27 +144,29 @@ impl CutoverRow {
         }
     }
 
-    /// R11: the restored service would become the second writer of an archive.
+    /// True if the restored service would become a second writer of a WAL archive, which needs
+    /// approval under the single archive writer rule (R11).
     fn would_share_archive(&self) -> bool {
         self.staged.is_archive_in_use == Some(true)
     }
 
-    /// Whether it goes on.
+    /// True if the cutover is still in progress.
     pub fn is_open(&self) -> bool {
         self.end.is_none()
     }
 
-    /// Whether it has stopped the primary. The leader then takes no stop for a failure.
+    /// True if the cutover has reached the stage that stops the primary. The Raft leader then does
+    /// not treat a stopped server as a failure.
     pub fn stops_writes(&self) -> bool {
         self.is_open() && self.stage >= CutoverPhase::Stop
     }
 
-    /// Whether the instance still has the data that the service had before.
+    /// True if the data swap has begun, but this instance still has the old data.
     pub fn is_swap_pending(&self, instance: &InstanceName) -> bool {
         self.stage == CutoverPhase::Swap && self.due.contains(instance)
     }
 
-    /// The stage after the present one; `None`: it is done.
+    /// Returns the stage after the current one, or `None` if the current stage is the last.
     pub(super) fn next_stage(&self, spec: &ServiceSpec) -> Option<CutoverPhase> {
         let asks = self.goal.loses_commits() && spec.policy.approvals.is_guarded()
             || self.would_share_archive();
@@ -191,7 +201,7 @@ impl CutoverRow {
         })
     }
 
-    /// Whether the instance has a part in the stage.
+    /// True if the instance has work to do in the stage.
     pub(super) fn takes_part(&self, instance: &InstanceName, stage: CutoverPhase) -> bool {
         match stage {
             CutoverPhase::Check | CutoverPhase::Swap => true,
@@ -204,7 +214,9 @@ impl CutoverRow {
         }
     }
 
-    /// R4: whether this instance has swapped to data that is complete. Kept standbys may lag.
+    /// True if the instance can become primary under the final data swap rule (R4): it has swapped
+    /// to complete data and is eligible. After a return to retained data only the builder
+    /// qualifies, because the retained data of a standby may lag.
     pub fn can_lead(
         &self,
         spec: &ServiceSpec,
@@ -217,7 +229,9 @@ impl CutoverRow {
             && check_promotable(spec, role, instance).is_ok()
     }
 
-    /// R1: why an upgrade cannot go on. Its copy follows one primary, and would lack the commits of another.
+    /// Returns why an upgrade must abort, or `None` if it can continue. The staged copy follows one
+    /// primary and would lack the commits of another, so any role change aborts it; see the upgrade
+    /// catch-up rule (R1).
     pub fn abort_reason(&self, role: &ServiceRole) -> Option<Reason> {
         let follows =
             matches!(self.goal, CutoverGoal::Upgrade { .. }) && self.stage < CutoverPhase::Swap;
@@ -225,9 +239,10 @@ impl CutoverRow {
         (follows && has_changed).then(|| reason!(builder_loses_role, instance = self.builder))
     }
 
-    /// What the agent of `instance` is told.
+    /// Returns the cutover command for the agent of `instance`.
     pub fn order_for(&self, instance: &InstanceName) -> CutoverOrder {
-        // The standbys stream until the primary has stopped: its last commits wait for them.
+        // Standbys halt one stage after the primary, because the primary's last commits wait for
+        // their acknowledgements.
         let first = if *instance == self.builder { CutoverPhase::Stop } else { CutoverPhase::Seal };
         let is_due = self.due.contains(instance);
         CutoverOrder {
@@ -249,13 +264,14 @@ impl CutoverRow {
         }
     }
 
-    /// The delayed standby that must replay nothing more, because it is being read.
+    /// True if `instance` is a delayed standby that must pause replay, because a restore is reading
+    /// its data.
     pub fn pauses_replay_of(&self, instance: &InstanceName) -> bool {
         matches!(&self.goal, CutoverGoal::Restore { delayed: Some(it), .. } if it == instance)
             && self.is_open()
     }
 
-    /// What it does, for people.
+    /// Returns a human-readable description of the cutover.
     pub fn title(&self) -> Reason {
         let what = match &self.goal {
             CutoverGoal::Restore { of, to, delayed } => {

@@ -1,11 +1,15 @@
-//! Drills as the log keeps them: the way home, each step, the probe's figures, the outcome (docs/adr/0024).
+//! State machine for drills, which are planned tests of failover or restore (docs/adr/0024). It
+//! records each step, the measurements of the probe (the client that measures the drill), the
+//! return to the original primary (`Homing`) and the outcome.
 //!
 //! ```text
 //! Waiting ──> Steps ──> Homing ──> Counting ──> Over
 //!    │          └─ a stop ─┘                     ▲
 //!    └── a stop: not started ────────────────────┘
 //! ```
-//! The row holds all that a new leader needs. Each role change is an ordinary operation with its own proofs.
+//!
+//! The row contains everything that a new Raft leader needs to continue. Each role change in a
+//! drill is an ordinary operation with the usual safety proofs.
 
 mod row;
 pub mod schedule;
@@ -26,7 +30,8 @@ use crate::reason::ReasonField as _;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
 
-/// A second caller gets the drill that runs under this name, or that ran in this opening of the window.
+/// Creates a drill. If a drill with the same name and service is running, or already ran in this
+/// opening of its window, returns that drill's id instead.
 pub(super) fn begin(
     tx: &mut Transaction<'_>,
     mut plan: DrillPlan,
@@ -52,7 +57,7 @@ pub(super) fn begin(
     }
     let tier =
         rows.tiers().get(&spec.policy.placement.tier).map(|row| row.recovery).unwrap_or_default();
-    // The targets of a tier are those of a failover. No restore meets them.
+    // A tier's RTO and RPO targets apply to failovers. A restore could never meet them.
     if !plan.is_restore() {
         plan.targets.rto_ms = plan.targets.rto_ms.or(tier.rto_ms);
         plan.targets.rpo_ms = plan.targets.rpo_ms.or(tier.rpo_ms).or(Some(0));
@@ -87,9 +92,11 @@ pub(super) fn begin(
     run.save()
 }
 
-/// Drills that never started go first, so that a job that tries each minute pushes no report out.
+/// Deletes one finished drill if the table is full. Drills that never started are deleted first, so
+/// that a job that retries every minute does not evict real reports.
 fn evict_if_full(tx: &mut Transaction<'_>) -> Result<(), Rejection> {
-    /// So many of the newest rows stay in any case: their callers may still read them.
+    /// Number of most recent drills that are never evicted, because their callers may still read
+    /// them.
     const PROTECTED_DRILL_COUNT: usize = 32;
     let rows = tx.tables().drills();
     if rows.len() >= MAX_DRILLS {
@@ -150,7 +157,8 @@ pub(super) fn advance(
     run.save()
 }
 
-/// Takes the figures of the drill's own probe. Its count of lost rows ends the drill.
+/// Records the measurements of the drill's own probe, and ignores any other sender. A report that
+/// includes the count of lost rows ends the drill.
 pub(super) fn record_measurements(
     tx: &mut Transaction<'_>,
     id: Revision,
@@ -212,7 +220,8 @@ pub(super) fn abort(
     run.save()
 }
 
-/// A drill in a backup says nothing about today, and must not go on after a restore.
+/// Ends all unfinished drills after the coordinators are restored, because a drill from a backup is
+/// out of date and must not resume.
 pub(super) fn reset_after_restore(tx: &mut Transaction<'_>) {
     for (id, row) in tx.tables().drills().clone() {
         if row.stage != DrillStage::Over {
@@ -228,7 +237,7 @@ fn current_log_time(tx: &Transaction<'_>) -> LogMoment {
     LogMoment { revision: tx.revision, at: tx.proposed_at }
 }
 
-/// One drill in one entry.
+/// A working copy of one drill row, which is modified and saved while one log entry is applied.
 struct DrillUpdate<'d, 'a> {
     tx: &'d mut Transaction<'a>,
     id: Revision,
@@ -279,7 +288,8 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
         }
     }
 
-    /// The switchover of this entry stands for the loss of the primary's area.
+    /// Records that the switchover opened by this log entry simulates the loss of the primary's
+    /// zone or region.
     fn simulate_area_outage(&mut self, extent: OutageExtent, to: &InstanceName) {
         let (service, operation) = (&self.row.plan.service, self.tx.revision);
         let staged = self.primary().and_then(|from| {
@@ -305,7 +315,9 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
         (self.row.stage, self.row.since) = (stage, current_log_time(self.tx));
     }
 
-    /// What the leader has judged may be over by now: a step begins only in the role that it saw, at rest.
+    /// Begins the next step, or a switchover back to the original primary. The Raft leader's view
+    /// may be out of date, so the step is rejected if the epoch has changed, a fence is open or the
+    /// service is paused.
     fn begin_step(
         &mut self,
         instance: InstanceName,
@@ -365,8 +377,8 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
         Ok(())
     }
 
-    /// A restore is the caller's work alone: the row only waits for its figures. The step acts on no
-    /// instance.
+    /// Begins a restore drill. The caller performs the restore itself, so the row only waits for
+    /// the measurements, and `instance` is not affected.
     fn begin_restore(&mut self, instance: InstanceName) {
         if self.row.plan.window.is_some() && self.row.opening.is_none() {
             return self.stop(DrillOutcome::NotStarted, reason!(window_closed));

@@ -1,4 +1,5 @@
-//! The row of a drill, and the turns by which the leader takes it further.
+//! The stored state of a drill (a planned test of failover or restore), and the transitions with
+//! which the Raft leader advances it.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -13,24 +14,24 @@ use crate::state::role::row::RoleOperation;
 use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::time::WallMs;
 
-/// How far a drill is.
+/// The stages of a drill, in order.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
 pub enum DrillStage {
-    /// The leader checks whether it may begin.
+    /// The Raft leader is checking whether the drill can start.
     #[n(0)]
     Waiting,
-    /// Its steps run.
+    /// The planned steps are running.
     #[n(1)]
     Steps,
-    /// The primary goes home.
+    /// The service is switching back to its original primary.
     #[n(2)]
     Homing,
-    /// The probe counts its rows.
+    /// The probe is counting how many of the rows that it wrote were lost.
     #[n(3)]
     Counting,
-    /// Nothing changes any more.
+    /// The drill has ended.
     #[n(4)]
     Over,
 }
@@ -43,22 +44,22 @@ worded!(DrillStage {
     Over = "over",
 });
 
-/// What came of a drill.
+/// The result of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DrillOutcome {
-    /// All steps ran within the targets, and the primary is at home.
+    /// All steps ran within the targets, and the original primary is primary again.
     #[n(0)]
     Passed,
     /// All steps ran, and a target was missed.
     #[n(1)]
     MissedTarget,
-    /// A guard, a step that failed, or an operator ended it.
+    /// The drill was ended by an exceeded limit, a failed step or an operator.
     #[n(2)]
     Aborted,
-    /// An incident ended it, or its probe fell silent.
+    /// The drill was ended by a real incident, or because its probe stopped reporting.
     #[n(3)]
     Interrupted,
-    /// It changed nothing.
+    /// The drill ended before its first step, and changed nothing.
     #[n(4)]
     NotStarted,
 }
@@ -71,137 +72,142 @@ worded!(DrillOutcome {
     NotStarted = "not-started",
 });
 
-/// An entry of the log, and its time.
+/// The revision and wall-clock time of a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LogMoment {
-    /// The entry. Its audit record has this revision too.
+    /// Revision of the log entry, which is also the revision of its audit record.
     #[n(0)]
     pub revision: Revision,
-    /// The proposer's wall clock.
+    /// Wall-clock time of the coordinator that proposed the entry.
     #[n(1)]
     pub at: WallMs,
 }
 
-/// A step that has begun.
+/// A drill step that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct StartedStep {
-    /// The step.
     #[n(0)]
     pub step: DrillStep,
-    /// The instance that it acts on.
+    /// The instance that the step acts on.
     #[n(1)]
     pub instance: InstanceName,
-    /// The epoch in which it began. A fault is ordered in no other one.
+    /// The epoch in which the step began. An agent is asked to inject the step's fault only in this
+    /// epoch.
     #[n(2)]
     pub epoch: Epoch,
-    /// What the leader expected of it.
+    /// The effect that the Raft leader predicted for the step.
     #[n(3)]
     pub forecast: Reason,
-    /// Its beginning. A switchover has this revision as its number.
+    /// When the step began. If the step is a switchover, this revision is its operation id.
     #[n(4)]
     pub begun: LogMoment,
-    /// Its end, and the primary then.
+    /// When the step ended, and which instance was primary then; `None` while the step runs.
     #[n(5)]
     pub ended: Option<(LogMoment, Option<InstanceName>)>,
 }
 
-/// One drill.
+/// The stored state of a planned test of failover or restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct DrillRow {
-    /// What it does.
+    /// The drill's steps, limits and targets.
     #[n(0)]
     pub plan: DrillPlan,
-    /// The principal that asked. It is the requester of each switchover.
+    /// The principal that requested the drill. It also counts as the requester of each switchover.
     #[n(1)]
     pub by: String,
-    /// When it asked.
+    /// When the drill was requested.
     #[n(2)]
     pub at: WallMs,
-    /// The probe whose figures count.
+    /// Identifies the probe whose measurements are accepted.
     #[n(3)]
     pub probe: Nonce,
-    /// It waits for another drill, and for a cooldown.
+    /// If true, the drill waits for another drill or a failover cooldown to end, instead of being
+    /// refused.
     #[n(4)]
     pub waits: bool,
-    /// The opening of its window in which it was asked for.
+    /// The opening of the plan's time window during which the drill was requested, if any.
     #[n(5)]
     pub opening: Option<TimeSpan>,
-    /// The primary at the start, and that entry.
+    /// The original primary, and the revision at which the drill started; `None` before the start.
     #[n(6)]
     pub home: Option<(InstanceName, Revision)>,
-    /// How far it is.
+    /// The current stage.
     #[n(7)]
     pub stage: DrillStage,
-    /// When that stage began.
+    /// When the current stage began.
     #[n(8)]
     pub since: LogMoment,
-    /// The steps so far, and the tries of the way home.
+    /// The steps begun so far, including attempts to switch back to the original primary.
     #[n(9)]
     pub taken: Vec<StartedStep>,
-    /// The newest figures of the probe.
+    /// The probe's latest measurements.
     #[n(10)]
     pub measured: DrillMeasurements,
-    /// How often the probe has reported.
+    /// Number of reports received from the probe.
     #[n(11)]
     pub report_count: u64,
-    /// The worst value of each guard.
+    /// The worst value seen of each metric that has a limit in the plan.
     #[n(12)]
     pub worst: DrillGuards,
-    /// The outcome and its reason, once it is certain. The first one stands.
+    /// The outcome and its reason, as soon as they are known. Once set, they are never overwritten.
     #[n(13)]
     pub outcome: Option<(DrillOutcome, Reason)>,
-    /// Why the primary has not come home.
+    /// Why the service could not switch back to its original primary, if that happened.
     #[n(14)]
     pub stranded: Option<Reason>,
-    /// The last change beside figures. Each turn names it, so a late one is refused.
+    /// Revision of the last change other than a measurement. Each transition specifies this
+    /// revision, so that a stale transition is ignored.
     #[n(15)]
     pub changed: Revision,
-    /// The time in which its approval requests have waited; `None`: it had none.
+    /// Total time that the drill's approval requests have waited, in milliseconds; `None` if it had
+    /// no requests.
     #[n(16)]
     #[serde(skip)]
     pub approval_ms: Option<u64>,
 }
 
-/// What happens next to a drill.
+/// A transition of a drill, proposed by the Raft leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DrillTransition {
-    /// The present primary becomes its home.
+    /// Starts the drill, and records the current primary as the one to return to.
     #[n(0)]
     Start,
-    /// The next step begins, or a try of the way home.
+    /// Begins the next step, or an attempt to switch back to the original primary.
     #[n(1)]
     Begin {
-        /// As [`Taken::instance`].
+        /// The instance that the step acts on.
         #[n(0)]
         instance: InstanceName,
-        /// The epoch that the leader saw.
+        /// The service's epoch when the Raft leader proposed the step.
         #[n(1)]
         seen: Epoch,
-        /// As [`Taken::forecast`].
+        /// The effect that the Raft leader predicts for the step.
         #[n(2)]
         forecast: Reason,
     },
-    /// The step is over.
+    /// Ends the current step.
     #[n(2)]
     End,
-    /// A standby lags by so many milliseconds.
+    /// Records a standby's replay lag, in milliseconds.
     #[n(3)]
     Lag(#[n(0)] u64),
-    /// No further step begins.
+    /// Stops the drill with this outcome and reason, so that no further step begins.
     #[n(4)]
     Stop(#[n(0)] DrillOutcome, #[n(1)] Reason),
-    /// The primary is at home, or stays away for this reason.
+    /// Ends the switchback. With `None` the original primary is primary again; otherwise the value
+    /// explains why it is not.
     #[n(5)]
     Arrive(#[n(0)] Option<Reason>),
 }
 
 impl DrillRow {
-    /// The step that runs.
+    /// Returns the step in progress, if any.
     pub fn running_step(&self) -> Option<&StartedStep> {
         self.taken.last().filter(|taken| taken.ended.is_none())
     }
 
-    /// The fault that the agent of `instance` is to cause, and its number.
+    /// Returns the fault that the agent of `instance` must inject, with the revision that
+    /// identifies it.
     pub fn fault_for(
         &self,
         instance: &InstanceName,
@@ -213,7 +219,8 @@ impl DrillRow {
         Some((taken.begun.revision, fault))
     }
 
-    /// The limits of its guards. The time that approvers take has a limit of its own.
+    /// Returns the limits at which the drill aborts. They are extended by the time spent waiting
+    /// for approvers, because that wait has its own limit.
     pub fn limits(&self) -> DrillGuards {
         let (guards, waited_ms) = (self.plan.guards, self.approval_ms.unwrap_or(0));
         DrillGuards {
@@ -226,21 +233,23 @@ impl DrillRow {
         }
     }
 
-    /// Whether the newest step beside stays has lost an area.
+    /// True if the most recent step, ignoring `Stay` steps, simulated the loss of a zone or region.
     pub fn follows_area_outage(&self) -> bool {
         let last = self.taken.iter().rev().find(|it| !matches!(it.step, DrillStep::Stay { .. }));
         last.is_some_and(|it| matches!(it.step, DrillStep::Lose { .. }))
     }
 
-    /// Whether it changes its service now. One drill of a cluster does at a time.
+    /// True if the drill is currently acting on its service. Only one drill per cluster is active
+    /// at a time.
     pub fn is_active(&self) -> bool {
         matches!(self.stage, DrillStage::Steps | DrillStage::Homing | DrillStage::Counting)
             && !self.plan.is_restore()
     }
 
-    /// Whether an operation of its service is one of its steps, or the answer to one of its faults.
+    /// True if the operation is one of this drill's steps, or an automatic reaction to a fault that
+    /// the drill injected.
     pub fn caused_operation(&self, id: Revision, operation: &RoleOperation) -> bool {
-        // A fault can act after the stop that has ended its step.
+        // A fault can still take effect after a stop has ended its step.
         let last = (self.stage > DrillStage::Homing).then_some(self.since.revision);
         let ends = self.taken.iter().skip(1).map(|next| Some(next.begun.revision)).chain([last]);
         self.taken.iter().zip(ends).any(|(taken, end)| match taken.step {
@@ -254,7 +263,8 @@ impl DrillRow {
         })
     }
 
-    /// The SHA-256 of the row in hexadecimal. The audit chain has that of the finished row.
+    /// Returns the SHA-256 of the row in hexadecimal. The audit chain records the hash of the
+    /// finished row.
     pub fn hash(&self) -> String {
         let bytes = match self.plan.level() >= DISASTER_RECOVERY_LEVEL {
             true => minicbor::to_vec(self).expect("a vector takes each byte"),
@@ -265,7 +275,8 @@ impl DrillRow {
 }
 
 impl ReplicatedState {
-    /// Whether a drill has caused this operation. It then counts for no cooldown and no budget of failovers.
+    /// True if a drill caused this operation. Such an operation counts toward neither the failover
+    /// cooldown nor the failover budget.
     pub fn is_caused_by_drill(
         &self,
         service: &ServiceName,

@@ -1,5 +1,6 @@
-//! The schedule of a drill: a window with a plan. A probe asks for the drill when it is due, so that no drill
-//! runs unmeasured. The log makes it run once in an opening.
+//! Scheduled drills. A schedule is a time window with a drill plan. The probe that measures the
+//! drill requests it when it is due, so that no drill runs unmeasured. The state machine runs a
+//! drill at most once per opening of the window.
 
 use minicbor::{Decode, Encode};
 
@@ -13,22 +14,24 @@ use crate::state::journal::Transaction;
 use crate::state::windows::{self, Window, WindowKind, WindowSelector, WindowSpec};
 use crate::time::WallMs;
 
-/// A weekly window opens within this time.
+/// How far ahead to search for the next opening. A weekly window always opens within this time.
 const OPENING_SEARCH_MS: u64 = 15 * DAY_MS;
 
-/// A declared drill.
+/// A drill that is scheduled to run in a time window.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DrillSchedule {
-    /// Its plan, with the window.
+    /// The drill's plan, which includes the window.
     #[n(0)]
     pub plan: DrillPlan,
-    /// An opening is due if it ends at least so many days after the last run; 0: each one is.
+    /// An opening of the window is due if it ends at least this many days after the last run. With
+    /// 0, every opening is due.
     #[n(1)]
     pub every_days: u32,
-    /// Openings from then on can be missed. `apply` sets this.
+    /// When the schedule was added. Only later openings can count as missed. Set by `apply`.
     #[n(2)]
     pub since: WallMs,
-    /// When a drill of its name last took a first step. `apply` sets this too.
+    /// When a drill with this name last began its first step; `None` if it never has. Set by
+    /// `apply`.
     #[n(3)]
     pub ran_at: Option<WallMs>,
 }
@@ -42,7 +45,7 @@ impl DrillSchedule {
         self.ran_at < Some(opening.from) && self.earliest_next_run() < Some(opening.until)
     }
 
-    /// The first opening that is due, and ends after `at`.
+    /// Returns the first opening of the window that is due and ends after `at`.
     pub fn next_due_opening(&self, when: &WindowSchedule, at: WallMs) -> Option<TimeSpan> {
         let from = self.earliest_next_run().map_or(at, |earliest| earliest.max(at));
         when.openings(TimeSpan::starting_at(from, OPENING_SEARCH_MS))
@@ -56,7 +59,7 @@ impl DrillSchedule {
 }
 
 impl Window {
-    /// The schedule of a drill that is in force.
+    /// Returns the drill schedule, or `None` if this window is of another kind or has ended.
     pub fn schedule(&self) -> Option<&DrillSchedule> {
         match &self.spec.kind {
             WindowKind::Drill(schedule) if self.end.is_none() => Some(schedule),
@@ -64,11 +67,12 @@ impl Window {
         }
     }
 
-    /// The first opening since the last run that was due, and has closed without a drill.
+    /// Returns the first opening since the last run that was due but closed without a drill.
     pub fn missed_opening(&self, now: WallMs) -> Option<TimeSpan> {
         let (schedule, when) = (self.schedule()?, &self.spec.when);
         let first = schedule.next_due_opening(when, schedule.since)?;
-        // A window that was open when the schedule was added may have had no time left.
+        // Skip an opening that began before the schedule was added, because too little of it may
+        // have remained.
         let first = if first.from < schedule.since {
             schedule.next_due_opening(when, first.until)?
         } else {
@@ -84,15 +88,16 @@ fn find_schedule(tx: &Transaction<'_>, plan: &DrillPlan) -> Option<(Revision, Wi
     Some((*id, Window::clone(row)))
 }
 
-/// Checks and completes a window that is a schedule. Returns the schedule of the same name, which it
-/// replaces.
+/// Validates a window that is a drill schedule, and fills in `since` and `ran_at`. Returns the id
+/// of the existing schedule that it replaces, if one has the same name and service.
 pub(in crate::state) fn prepare_schedule(
     tx: &Transaction<'_>,
     spec: &mut WindowSpec,
 ) -> Result<Option<Revision>, Rejection> {
     let WindowKind::Drill(schedule) = &mut spec.kind else { return Ok(None) };
     let plan = &schedule.plan;
-    // Bindings judge a window by its selector.
+    // Access bindings authorize a window by its selector, so the selector must match exactly the
+    // plan's service.
     let own = WindowSelector { services: vec![plan.service.clone()], ..WindowSelector::default() };
     if spec.selector != own || plan.window.as_ref() != Some(&spec.when) {
         return Err(invalid("window", reason!(schedule_differs_from_plan), reason!(fix_drill_add)));
@@ -108,7 +113,7 @@ pub(in crate::state) fn prepare_schedule(
     Ok(old.map(|(id, _)| id))
 }
 
-/// A drill of this plan takes its first step.
+/// Records in the plan's schedule, if it has one, that a drill began its first step now.
 pub(super) fn record_run(tx: &mut Transaction<'_>, plan: &DrillPlan) {
     if let Some((id, mut row)) = find_schedule(tx, plan)
         && let WindowKind::Drill(schedule) = &mut row.spec.kind
@@ -118,7 +123,7 @@ pub(super) fn record_run(tx: &mut Transaction<'_>, plan: &DrillPlan) {
     }
 }
 
-/// The schedules of a service end with it.
+/// Ends the drill schedules of a service that is being deleted.
 pub(in crate::state) fn end_for_service(tx: &mut Transaction<'_>, service: &ServiceName) {
     for (id, row) in tx.tables().windows().clone() {
         if row.schedule().is_some_and(|it| it.plan.service == *service) {

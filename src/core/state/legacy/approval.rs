@@ -1,4 +1,5 @@
-//! The approval request of a role change: one without terms has the bytes of the first format.
+//! The legacy positional encoding of a role change's approval request. A request without terms is
+//! encoded exactly as in the original format.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,8 @@ pub(in crate::state) struct StoredApproval {
     answer: Option<ApprovalAnswer>,
 }
 
-/// The first two variants have the bytes of `false` and `true`.
+/// Encodes `without_out` (whether the fencing proof is waived) and the optional terms. The first
+/// two variants have the same bytes as `false` and `true`.
 #[derive(Serialize, Deserialize)]
 enum StoredProofWaiver {
     Proven,

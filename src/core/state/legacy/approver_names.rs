@@ -1,5 +1,6 @@
-//! Below feature level 18, a cutover and a weaker policy kept only the names of their approvers. These
-//! functions make approval requests of them, for readers and for the conversion.
+//! Below feature level 18, a cutover or a weakening policy change stored only the names of its
+//! approvers. This module builds full approval requests from those names, for API readers and for
+//! the conversion of the state.
 
 use crate::authz::{AccessRole, Principal};
 use crate::cutover::CutoverPhase;
@@ -26,7 +27,8 @@ fn with_approver_votes<'a>(
     asked
 }
 
-/// The request has the id of the cutover. Its `expire_ms` counts from `now`.
+/// Builds the approval request of a cutover that is waiting for approvers. The request has the
+/// cutover's id, and its `expire_ms` counts from `now`.
 pub(in crate::state) fn cutover_request(
     row: &CutoverRow,
     rules: &ApprovalPolicy,
@@ -40,7 +42,8 @@ pub(in crate::state) fn cutover_request(
     Some(asked)
 }
 
-/// The request ends with the oldest yes that still counts.
+/// Builds the approval request for a weakening policy change. The request expires together with the
+/// oldest vote that is still valid; returns `None` if no vote is.
 pub(in crate::state) fn policy_request(
     name: &ServiceName,
     row: &ChangeApproval,

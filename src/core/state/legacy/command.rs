@@ -1,4 +1,5 @@
-//! Commands as one flat enum. A variant's place is its number in the log.
+//! The legacy positional encoding of commands, as one flat enum. A variant's position is its tag in
+//! the Raft log, so variants must not be reordered.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,8 @@ use crate::state::role::approval_request::{ApprovalProposal, VoteChoice};
 use crate::state::windows::WindowSpec;
 use crate::timing::Timing;
 
-/// A command in the positional format. [`crate::command::Command`] says what each one means.
+/// A command in the legacy positional format. [`crate::command::Command`] documents the meaning of
+/// each command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LegacyCommand {
     Bootstrap {
@@ -402,7 +404,8 @@ pub enum LegacyCommand {
     },
 }
 
-/// Each side of a line is a pattern in one direction, and an expression in the other.
+/// Generates the conversions between flat and nested commands. Each side of a line serves as a
+/// pattern in one direction and as an expression in the other.
 macro_rules! forms {
     ($($flat:ident { $($field:ident),* } <=> [$($family:tt)*];)*) => {
         impl From<LegacyCommand> for Family {
@@ -567,7 +570,7 @@ pub(crate) fn encode(command: &Family) -> Vec<u8> {
     postcard::to_stdvec(&flat(command.clone())).expect("a command has no type postcard refuses")
 }
 
-/// Bytes that are left over are an error too.
+/// Decodes a command in the positional format. Trailing bytes are an error.
 pub(crate) fn decode(body: &[u8]) -> postcard::Result<Family> {
     match postcard::take_from_bytes::<LegacyCommand>(body)? {
         (command, []) => Ok(command.into()),

@@ -1,7 +1,8 @@
-//! Converts the state when the feature level reaches [`NUMBERED_LEVEL`].
+//! Converts the replicated state from its legacy form when the feature level reaches
+//! [`CBOR_ENCODING_LEVEL`].
 //!
-//! The conversion follows the entry that raises the level, and is no part of its hash: an older release
-//! applies that entry too, and must end with the same hash.
+//! The conversion runs after the log entry that raises the level, and is not included in that
+//! entry's hash. An older release also applies that entry, and must compute the same hash.
 
 use super::approver_names::{cutover_request, policy_request};
 use super::snapshot;
@@ -10,8 +11,9 @@ use crate::state::change_approval::ChangeApproval;
 use crate::state::cutover::row::CutoverRow;
 use crate::state::version::CBOR_ENCODING_LEVEL;
 
-/// Call it with a state that was last written in a positional format. It converts behind a barrier too:
-/// this binary may still write a snapshot there, and a later release takes that one as converted.
+/// Converts a state that was last written in a positional format, if its feature level has reached
+/// `CBOR_ENCODING_LEVEL`. It does so even if this binary cannot apply further entries, because the
+/// binary may still write a snapshot, and a later release assumes that snapshot is converted.
 pub(in crate::state) fn convert_if_due(state: &mut ReplicatedState) {
     if state.feature_level() < CBOR_ENCODING_LEVEL {
         return;
@@ -31,8 +33,9 @@ pub(in crate::state) fn convert_if_due(state: &mut ReplicatedState) {
     (tables.cutovers, tables.allowances) = (cutovers.collect(), allowances.collect());
 }
 
-/// One replica holds a code where another, which has read a snapshot, holds its sentence. The numbered
-/// encoding tells the two apart, so each replica keeps what a snapshot would have given it.
+/// Encodes and decodes the state as a legacy snapshot, so that all replicas store reasons in the
+/// same form. Otherwise one replica could have a reason code where another, which loaded a
+/// snapshot, has the sentence, and the numbered encoding would make them differ.
 fn normalize_reasons(state: &mut ReplicatedState) {
     let layout = snapshot::layout_of(CBOR_ENCODING_LEVEL - 1);
     let body = snapshot::encode(state, layout);

@@ -1,7 +1,9 @@
-//! The positional formats and the sentences of feature levels 1 to 17. This module is frozen.
+//! Compatibility with feature levels 1 to 17, which store data in postcard's positional format and
+//! store reasons as English sentences. This module is frozen.
 //!
-//! postcard stores values without names or numbers, so no field could ever be added. Each feature put its
-//! fields where an older release would not read them. These detours are here, and nowhere else.
+//! postcard writes no field names or numbers, so a field could never be added to an existing type.
+//! Each feature therefore stored its new fields where an older release would not read them. All of
+//! those workarounds are in this module.
 
 pub(in crate::state) mod approval;
 pub(in crate::state) mod approver_names;
@@ -15,13 +17,13 @@ pub(in crate::state) mod snapshot;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
-/// Appends a value as the hash and snapshots take it.
+/// Appends the postcard encoding of `value`, as used by the state hash and by snapshots.
 pub(in crate::state) fn append<T: Serialize>(to: &mut Vec<u8>, value: &T) {
     postcard::serialize_with_flavor(value, AppendToVec(to))
         .expect("a row has no type postcard refuses, and a vector grows");
 }
 
-/// Appends to a vector that is used again, in slices rather than byte by byte.
+/// A postcard output that appends whole slices to a reusable vector, instead of single bytes.
 struct AppendToVec<'a>(&'a mut Vec<u8>);
 
 impl Flavor for AppendToVec<'_> {

@@ -1,6 +1,6 @@
-//! A policy as the log and snapshots keep it: the fields that it had at first, in that order. What came
-//! later has its place in words that an older release does not know, and goes only where every member
-//! reads it ([`Policy::level`]); what is old reads as it did.
+//! The legacy positional encoding of a policy in the Raft log and in snapshots. The original fields
+//! keep their order, so that old data still decodes. Later fields are stored in new variants of the
+//! mode, which are written only when every coordinator can read them ([`Policy::level`]).
 
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +11,12 @@ use crate::spec::{
 };
 use crate::state::version::{DETECTION_LEVEL, REGIONS_LEVEL};
 
-/// The mode, and with the third word a strict one: only commits that wait can wait for less. The fourth
-/// is one of the first three, with how far operations wait for routers. The fifth adds where copies are.
-/// The sixth adds approvers and weights, the seventh tags, and the eighth detection and the check.
+/// The replication mode, extended with the policy fields that were added later.
+///
+/// `QuorumStrict` is a variant of the mode because only synchronous commits can have their setting
+/// lowered. `Awaits` adds how operations wait for routers, `Placed` adds placement, `Approved` adds
+/// approvers and read weights, `Tagged` adds tags, and `Watched` adds failure detection and the
+/// health check.
 #[derive(Clone, Serialize, Deserialize)]
 enum StoredMode {
     Lease,
@@ -55,7 +58,8 @@ enum StoredMode {
     },
 }
 
-/// The first three again: a word of its own, so that the fourth cannot hold itself.
+/// The first three variants of `StoredMode`. This is a separate type so that `StoredMode` cannot
+/// contain itself.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum BaseMode {
     Lease,
@@ -63,7 +67,7 @@ enum BaseMode {
     QuorumStrict,
 }
 
-/// The fields and their order are the log's.
+/// A policy in the legacy format. The fields and their order are fixed by existing Raft logs.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoredPolicy {
     mode: StoredMode,

@@ -1,4 +1,5 @@
-//! The report of a renewal: one without a hold limit has the bytes of the first format.
+//! The legacy positional encoding of the report that a primary sends with a lease renewal. A report
+//! without a failsafe time limit is encoded exactly as in the original format.
 
 use serde::{Deserialize, Serialize};
 

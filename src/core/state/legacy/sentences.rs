@@ -1,6 +1,7 @@
-//! The sentences that feature levels 1 to 17 store in place of codes. Audit chains hash them at each level.
+//! The English sentences that feature levels 1 to 17 store instead of reason codes.
 //!
-//! No line of these files may change, and none may be added: `reason/english.txt` has today's wording.
+//! Audit chains hash these sentences at every feature level, so no line of the included files may
+//! be changed or added. The current wording is in `reason/english.txt`.
 
 use crate::reason::Reason;
 use crate::state::operations::OperationOutcome;
@@ -13,7 +14,8 @@ pub(crate) const FROZEN_TEMPLATES: [&str; 3] = [
     include_str!("sentences/declarations.txt"),
 ];
 
-/// `reason` as a cluster at this level stores it. Levels 1 to 8 had other words for five reasons.
+/// Returns `reason` as a cluster at this feature level stores it. Levels 1 to 8 worded five reasons
+/// differently.
 pub(in crate::state) fn reason_at_level(level: u32, reason: Reason) -> Reason {
     match reason.code().filter(|_| level < MAINTENANCE_LEVEL) {
         Some("none") => "nobody".into(),
@@ -25,7 +27,8 @@ pub(in crate::state) fn reason_at_level(level: u32, reason: Reason) -> Reason {
     }
 }
 
-/// How a move ended. A row from below level 18 says that in its sentence only.
+/// Derives the outcome of an evacuation or failback from its final message. A row written below
+/// feature level 18 records the outcome only in that text.
 pub(in crate::state) fn outcome_of_move(end: &Reason) -> OperationOutcome {
     if end.contains("gave it up") || end.contains("was ended by") {
         OperationOutcome::Aborted

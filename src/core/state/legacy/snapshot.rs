@@ -1,4 +1,5 @@
-//! The bodies of snapshots in layouts 1 to 10. Each layout appends tables to the one before it.
+//! Encodes and decodes snapshot bodies in the legacy layouts 1 to 10. Each layout appends tables to
+//! the previous one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +18,8 @@ pub(in crate::state) fn layout_of(level: u32) -> u16 {
     1 + LAYOUT_MIN_LEVELS[1..].iter().map(|first| u16::from(*first <= level)).sum::<u16>()
 }
 
-/// Names each part of a body once, for both directions.
+/// Generates the snapshot encoder and decoder from a single list of the fields that each layout
+/// adds.
 macro_rules! parts {
     ($($layout:literal: $($($field:ident).+),+;)*) => {
         pub(in crate::state) fn encode(state: &ReplicatedState, layout: u16) -> Vec<u8> {
@@ -52,10 +54,11 @@ parts! {
     10: tables.extras;
 }
 
-/// No layout has more parts. postcard writes no length for a tuple.
+/// Upper bound on the number of fields in any layout. It need not be exact, because postcard writes
+/// no length for a tuple.
 const MAX_PARTS: usize = 32;
 
-/// Reads a body of this layout.
+/// A serde seed that decodes a snapshot body with this layout number.
 pub(in crate::state) struct SnapshotSeed(pub u16);
 
 impl<'de> DeserializeSeed<'de> for SnapshotSeed {
@@ -78,7 +81,8 @@ impl<'de> Visitor<'de> for SnapshotSeed {
     }
 }
 
-/// The state without its indexes, and the number of bytes that are left over.
+/// Decodes a snapshot body. Returns the state, whose indexes are not yet built, and the number of
+/// trailing bytes.
 pub(in crate::state) fn decode(
     body: &[u8],
     layout: u16,

@@ -1,4 +1,5 @@
-//! What the row of each family tells about its operation. A row knows few times; the record adds the others.
+//! Converts the row of each family of operations into a uniform `OperationRecord`. Rows store few
+//! timestamps, so the missing ones are zero here and are filled in when the record is stored.
 
 use super::record::{OperationEnd, OperationFamily, OperationOutcome, OperationRecord, StageStart};
 use crate::id::{Revision, ServiceName};
@@ -36,7 +37,7 @@ impl OperationRecord {
         Self { family, kind, by, reason, goal, stages: Vec::new(), end: None }
     }
 
-    /// Adds a stage, unless it is the present one.
+    /// Appends a stage, unless it is already the current stage.
     fn with_stage(mut self, stage: StageStart) -> Self {
         if self.stage() != stage.name {
             self.stages.push(stage);
@@ -176,7 +177,8 @@ pub(super) fn cutover_record(row: &CutoverRow) -> OperationRecord {
     }
 }
 
-/// The row of a hand-over has no requester and no reason.
+/// Builds the record of a partition handover. The requester and reason are empty, because the row
+/// does not store them.
 pub(super) fn hand_over_record(pair: &PairRow, row: &HandOver) -> OperationRecord {
     let goal = reason!(goal_hand_over, partition = row.partition, site = pair.spec.sites[row.to]);
     let record =

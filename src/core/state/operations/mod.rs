@@ -1,11 +1,12 @@
-//! One record for each operation of any kind: what is going on, who asked for it, and how it ended.
+//! Keeps one uniform record for each operation of any kind: what it does, who requested it, and how
+//! it ended.
 //!
-//! Each family keeps its own stage machine and its own rows. No handler writes a record: `track` makes the
-//! records follow the rows that an entry has written. Records decide nothing. Below feature level 18 no
-//! record is stored, and readers get what the rows tell.
+//! Each family of operations has its own state machine and rows. Command handlers never write
+//! records; `track` derives them from the rows that a log entry changed, and no decision depends on
+//! them. Below feature level 18 they are not stored, but derived on each read.
 //!
-//! A new family is a variant of [`Family`], a function in `families`, and a line each in `Tables::told` and
-//! in `touched`.
+//! To add a family, add a variant to [`OperationFamily`], a function to `families`, and a line each
+//! to `Tables::derive_records` and `touched_services`.
 
 mod families;
 mod record;
@@ -33,25 +34,28 @@ use crate::limits::{MAX_OPERATIONS_PER_SERVICE, MAX_PHASES};
 use crate::reason;
 use crate::reason::Reason;
 
-/// The keys of all records of one service or pair, or of all moves.
+/// Returns the key range of all records of one service or pair. `None` selects the evacuations and
+/// failbacks, which belong to no service.
 pub fn record_key_range(service: Option<&ServiceName>) -> RangeInclusive<RecordKey> {
     (service.cloned(), Revision(0))..=(service.cloned(), Revision(u64::MAX))
 }
 
 impl OperationFamily {
-    /// Whether each operation has a row of its own. The record then lives as long as that row.
+    /// True if each operation of this family has its own row. The record is then deleted together
+    /// with that row.
     const fn has_own_row(self) -> bool {
         matches!(self, Self::RoleChange | Self::Move | Self::Drill)
     }
 
-    /// Whether the row lists all stages, and not only the present one.
+    /// True if this family's row lists all stages so far, not only the current one.
     const fn lists_stages(self) -> bool {
         matches!(self, Self::RoleChange | Self::Cutover)
     }
 }
 
 impl Tables {
-    /// The operations that the rows of one service or pair tell of. `None`: the moves.
+    /// Derives operation records from the rows of one service or pair. `None` selects the
+    /// evacuations and failbacks.
     fn derive_records(&self, service: Option<&ServiceName>) -> BTreeMap<Revision, OperationRecord> {
         let Some(name) = service else {
             return self
@@ -85,7 +89,7 @@ impl Tables {
             .collect()
     }
 
-    /// All operations that the rows tell of.
+    /// Derives the records of all operations from their rows.
     pub(super) fn derive_all_records(&self) -> impl Iterator<Item = (RecordKey, OperationRecord)> {
         let of_drills = self.drills().values().map(|row| &row.plan.service);
         let names: BTreeSet<_> =
@@ -99,7 +103,8 @@ impl Tables {
 }
 
 impl ReplicatedState {
-    /// The operations of all kinds, at each feature level.
+    /// Returns the records of all operations. Below feature level 18 they are derived from the
+    /// rows.
     pub fn all_operations(&self) -> Cow<'_, BTreeMap<RecordKey, Arc<OperationRecord>>> {
         if self.feature_level() >= OPERATIONS_LEVEL {
             return Cow::Borrowed(self.operation_records());
@@ -109,8 +114,9 @@ impl ReplicatedState {
         )
     }
 
-    /// The command that aborts an operation. Its handler judges whether it is too late. `None` for a
-    /// takeover, which approvers end with a denial or by withdrawing their yes.
+    /// Returns the command that aborts an operation; the command's handler decides whether it is
+    /// too late. Returns `None` for a site takeover, which approvers end by denying it or
+    /// withdrawing their approval.
     pub fn abort_command(
         &self,
         (service, id): RecordKey,
@@ -146,7 +152,7 @@ impl ReplicatedState {
     }
 }
 
-/// The services and pairs whose operations this entry may have changed.
+/// Returns the services and pairs whose operations the current log entry may have changed.
 fn touched_services(tx: &Transaction<'_>) -> BTreeSet<Option<ServiceName>> {
     let (was, now) = (tx.old_rows(), tx.tables());
     let drills = was.drills.iter().filter_map(|(id, old)| old.as_ref().or(now.drills().get(id)));
@@ -160,7 +166,7 @@ fn touched_services(tx: &Transaction<'_>) -> BTreeSet<Option<ServiceName>> {
     names.cloned().map(Some).chain((!was.moves.is_empty()).then_some(None)).collect()
 }
 
-/// Makes the records follow the rows that the entry has written.
+/// Updates the operation records to match the rows that the current log entry has written.
 pub(super) fn track(tx: &mut Transaction<'_>) {
     if tx.feature_level() < OPERATIONS_LEVEL {
         return;
@@ -194,7 +200,8 @@ pub(super) fn track(tx: &mut Transaction<'_>) {
     }
 }
 
-/// The record of an operation whose row now belongs to a later one, or went with a restore of the cluster.
+/// Returns the record of an operation whose row was reused by a later operation, or deleted by a
+/// restore of the coordinators. An unfinished operation is marked as aborted.
 fn orphaned_record(tx: &Transaction<'_>, old: &OperationRecord) -> OperationRecord {
     if old.end.is_some() {
         return old.clone();
@@ -203,13 +210,15 @@ fn orphaned_record(tx: &Transaction<'_>, old: &OperationRecord) -> OperationReco
     merge_record(tx, Some(old), now)
 }
 
-/// Joins what the row tells now with the times and the causes that only the record has.
+/// Merges the record just derived from a row with the times and reasons that only the stored record
+/// has.
 fn merge_record(
     tx: &Transaction<'_>,
     old: Option<&OperationRecord>,
     mut now: OperationRecord,
 ) -> OperationRecord {
-    // The row of a finished evacuation gets a second end when its area opens. The first one is the outcome.
+    // A finished evacuation's row is ended a second time when its area is reopened. The first end
+    // is the real outcome.
     if let Some(old) = old.filter(|old| old.end.is_some() && now.end.is_some()) {
         return old.clone();
     }

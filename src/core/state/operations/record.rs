@@ -1,4 +1,5 @@
-//! The record that all kinds of operation share.
+//! Defines `OperationRecord`, the uniform description of an operation's requester, goal, stages and
+//! outcome that all kinds of operation share.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -7,36 +8,38 @@ use crate::id::{Revision, ServiceName};
 use crate::reason::Reason;
 use crate::time::WallMs;
 
-/// The service or pair, and the revision that began the operation. A move has no service.
+/// Identifies an operation by its service or pair, and the revision at which it began. Evacuations
+/// and failbacks have no service.
 pub type RecordKey = (Option<ServiceName>, Revision);
 
-/// One operation of any kind.
+/// The progress and outcome of one operation of any kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct OperationRecord {
-    /// The stage machine that runs it.
+    /// The family of the operation, which determines the state machine that runs it.
     #[n(0)]
     pub family: OperationFamily,
-    /// Its kind within the family: `switchover`, `restart`, `restore`.
+    /// The kind of operation within the family, such as `switchover`, `restart` or `restore`.
     #[n(1)]
     pub kind: String,
-    /// The principal that asked for it.
+    /// The principal that requested the operation.
     #[n(2)]
     pub by: String,
-    /// Why it was asked for.
+    /// Why the operation was requested.
     #[n(3)]
     pub reason: Reason,
-    /// What it is to reach.
+    /// Description of the intended result.
     #[n(4)]
     pub goal: Reason,
-    /// Its stages so far, oldest first. The last one of an operation that is over names the outcome.
+    /// The stages so far, oldest first. Once the operation has ended, the last stage is named after
+    /// the outcome.
     #[n(5)]
     pub stages: Vec<StageStart>,
-    /// `None`: it is under way.
+    /// How the operation ended; `None` while it is in progress.
     #[n(6)]
     pub end: Option<OperationEnd>,
 }
 
-/// The stage machines. Each has its own rows, and its own way to abort.
+/// The families of operations. Each has its own state machine, rows and way to abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OperationFamily {
     /// A failover or a switchover.
@@ -48,33 +51,35 @@ pub enum OperationFamily {
     /// An evacuation or a failback.
     #[n(2)]
     Move,
-    /// A drill.
+    /// A planned test of failover or restore.
     #[n(3)]
     Drill,
-    /// A restore, an upgrade, or the return to kept data and its removal.
+    /// A restore, an upgrade, a return to the data that an earlier cutover retained, or the removal
+    /// of that data.
     #[n(4)]
     Cutover,
-    /// The hand-over of a partition.
+    /// The planned handover of a partition to the other site of an active-active pair.
     #[n(5)]
     HandOver,
-    /// The takeover of a lost site.
+    /// The takeover from the lost site of an active-active pair.
     #[n(6)]
     Takeover,
-    /// A verification.
+    /// A comparison of copies of the data.
     #[n(7)]
     Verification,
 }
 
-/// The beginning of a stage. Revision and time are 0 where a cluster below feature level 18 kept none.
+/// The start of an operation's stage. Revision and time are 0 if a cluster below feature level 18
+/// did not store them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct StageStart {
-    /// One word of the family's stage machine.
+    /// Name of the stage in the state machine of the operation's family.
     #[n(0)]
     pub name: String,
-    /// The entry that began it.
+    /// Revision of the log entry that began the stage.
     #[n(1)]
     pub revision: Revision,
-    /// The proposer's wall clock.
+    /// Wall-clock time of the coordinator that proposed that log entry.
     #[n(2)]
     pub at: WallMs,
 }
@@ -82,10 +87,9 @@ pub struct StageStart {
 /// How an operation ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct OperationEnd {
-    /// Whether it reached its goal.
     #[n(0)]
     pub outcome: OperationOutcome,
-    /// The cause of a miss or an abort, or the result.
+    /// Why the operation missed its goal or was aborted, or a summary of its result.
     #[n(1)]
     pub why: Reason,
 }
@@ -93,27 +97,27 @@ pub struct OperationEnd {
 /// Whether an operation reached its goal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OperationOutcome {
-    /// It did.
+    /// The operation reached its goal.
     #[n(0)]
     Done,
-    /// It ran to its end, and did not.
+    /// The operation ran to completion, but did not reach its goal.
     #[n(1)]
     Missed,
-    /// An operator or the cluster stopped it.
+    /// An operator or the cluster stopped the operation.
     #[n(2)]
     Aborted,
 }
 
-// Each word is also the name of an operation's last stage.
+// Each string is also used as the name of a finished operation's last stage.
 worded!(OperationOutcome { Done = "done", Missed = "missed", Aborted = "given-up" });
 
 impl OperationRecord {
-    /// The present stage, or the outcome.
+    /// Returns the name of the current stage, or of the outcome if the operation has ended.
     pub fn stage(&self) -> &str {
         self.stages.last().map_or("", |stage| &stage.name)
     }
 
-    /// The revision that began the present stage.
+    /// Returns the revision at which the current stage began.
     pub fn stage_revision(&self) -> Revision {
         self.stages.last().map_or(Revision(0), |stage| stage.revision)
     }

@@ -1,4 +1,5 @@
-//! Declarations of pairs, and what pairs demand of services and of a new life of the cluster.
+//! Creates, changes and deletes active-active pairs. It also checks changes to the two services
+//! (sites) that form a pair, and resets pairs after the coordinators are restored.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +58,8 @@ pub(super) fn put(
         }
         _ => new_pair(tx, spec),
     };
-    // An active-active service of instances becomes a pair, once no instance owns a partition.
+    // A pair replaces an active-active service with the same name. The deletion succeeds only if no
+    // instance of that service owns a partition.
     if tx.tables().services().contains_key(name) {
         service::delete(tx, name, Expect::Any)?;
     }
@@ -71,7 +73,8 @@ pub(super) fn put(
     Ok(save(tx, pair))
 }
 
-/// A pair without owners: the sites' databases may remember an earlier declaration (P4).
+/// Creates a pair whose partitions have no owners yet. The sites' databases may have owners from an
+/// earlier declaration, so they must report first; see the partition ownership recovery rule (P4).
 fn new_pair(tx: &Transaction<'_>, spec: PairSpec) -> PairRow {
     PairRow {
         spec,
@@ -105,7 +108,8 @@ fn check_names(rows: &Tables, spec: &PairSpec) -> Result<(), Rejection> {
     }
 }
 
-/// Rows depend on the sites, the database, the column and each partition's value, so these stay.
+/// Applies a changed declaration to an existing pair. The sites, the database, the partition column
+/// and each partition's value cannot change, because existing table rows depend on them.
 fn apply_spec_change(
     tx: &Transaction<'_>,
     old: &PairRow,
@@ -131,7 +135,7 @@ fn apply_spec_change(
         .filter(|it| was.partition(it.name.as_str()).is_none())
         .cloned()
         .collect();
-    // A refill that runs would leave the new partition out.
+    // A reload that is already running would omit the new partition.
     let refills = old.sites.iter().any(|site| site.refill.is_some());
     if old.open_hand_over().is_some() || !added.is_empty() && (refills || old.awaits_inventory()) {
         return Err(wrong_phase(reason!(pair_busy_or_refilling)));
@@ -145,13 +149,14 @@ fn apply_spec_change(
 }
 
 impl PairRow {
-    /// Whether a site was taken over, and has not been refilled since.
+    /// True if the site was declared lost in an approved takeover, and has not been reloaded since.
     fn is_site_lost(&self, side: PairSide) -> bool {
         let is_lost = self.takeover.as_ref().is_some_and(|it| it.lost == side);
         self.lost_site() == Some(side) || is_lost && !self.sites[side].is_whole
     }
 
-    /// The owner of a partition that never had one.
+    /// Returns the owner for a partition that has never had one: its home site, unless that site is
+    /// lost or lacks a complete copy.
     pub(super) fn first_owner(&self, home: &ServiceName) -> PairSide {
         let home = self.spec.side_of(home).unwrap_or(PairSide::First);
         if self.sites[home].is_whole && self.lost_site() != Some(home) {
@@ -162,7 +167,8 @@ impl PairRow {
     }
 }
 
-/// Without the declaration no stream is looked after, so one site must have everything.
+/// Deletes a pair. One site must own every partition, because Regent stops maintaining replication
+/// between the sites.
 pub(super) fn delete(
     tx: &mut Transaction<'_>,
     pair: &PairRow,
@@ -177,7 +183,8 @@ pub(super) fn delete(
     if pair.open_hand_over().is_some() || !pair.grants.keys().all(is_settled) {
         return Err(wrong_phase(reason!(pair_busy)));
     }
-    // Only the orders of a pair shut the gates that such a site has on its disk (P3).
+    // A lost site may return with open write gates on its disk, and only the pair's commands would
+    // close them; see the write gate initialization rule (P3).
     if let Some(side) = PairSide::BOTH.into_iter().find(|side| pair.is_site_lost(*side)) {
         let site = &pair.spec.sites[side];
         return Err(wrong_phase(reason!(site_without_copy, site)));
@@ -191,7 +198,8 @@ pub(super) fn delete(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Whether the pairs allow a service to be declared so.
+/// Rejects a service declaration whose name is used by a pair, or that would make the service
+/// unsuitable as a site of its pair.
 pub(in crate::state) fn check_service_declaration(
     rows: &Tables,
     spec: &ServiceSpec,
@@ -207,7 +215,8 @@ pub(in crate::state) fn check_service_declaration(
     }
 }
 
-/// A site may be deleted only after a takeover, when it is gone for good. The pair ends with it.
+/// Deletes the pair when one of its sites is deleted, which is allowed only after a takeover and if
+/// that site is not serving. Returns false if the service is not part of a pair.
 pub(in crate::state) fn delete_with_site(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -225,7 +234,8 @@ pub(in crate::state) fn delete_with_site(
     Ok(true)
 }
 
-/// A restored log does not know what happened after its backup, so it asks the sites (P4).
+/// Clears all partition owners after the coordinators are restored. Owners may have changed since
+/// the backup, so the sites must report them; see the partition ownership recovery rule (P4).
 pub(in crate::state) fn reset_after_restore(tx: &mut Transaction<'_>) {
     let pairs: Vec<_> = tx.tables().pairs().values().cloned().collect();
     for old in pairs {

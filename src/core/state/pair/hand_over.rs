@@ -1,4 +1,7 @@
-//! Hand-overs (protocol.md P9). The entry that brings the second receipt also assigns the partition.
+//! The planned handover of a partition between the two sites of an active-active pair. Under the
+//! handover barrier rule (P9), the old owner acknowledges that its writes have ended, and the new
+//! owner that it has received all of them. The log entry with the second acknowledgement also
+//! reassigns the partition.
 
 use super::row::{HandOver, HandOverStage, PairRow};
 use super::wrong_phase;
@@ -47,8 +50,9 @@ pub(super) fn open(
     Ok(())
 }
 
-/// Each site must have checked the history of the other's present primary. Otherwise one of them could have
-/// lost commits of this partition unnoticed (P7).
+/// Checks that the pair is idle and healthy enough for a handover. Each site must have verified the
+/// history of the other site's current primary. Otherwise a site could have lost commits of this
+/// partition unnoticed; see the replication resume position rule (P7).
 fn check_pair_idle(rows: &Tables, pair: &PairRow) -> Result<(), Reason> {
     if pair.awaits_inventory() {
         return Err(reason!(sites_unsurveyed));
@@ -81,7 +85,8 @@ fn check_pair_idle(rows: &Tables, pair: &PairRow) -> Result<(), Reason> {
     }
 }
 
-/// Why the receipts of the open hand-over do not count any more.
+/// Returns why the acknowledgements of the open handover are no longer valid: the primary of a site
+/// has changed or is being fenced.
 fn invalidation_reason(rows: &Tables, pair: &PairRow) -> Option<Reason> {
     let open = pair.open_hand_over()?;
     let has_changed = |side: &PairSide| {
@@ -93,18 +98,20 @@ fn invalidation_reason(rows: &Tables, pair: &PairRow) -> Option<Reason> {
 }
 
 impl ReplicatedState {
-    /// Why no hand-over of this pair can open now.
+    /// Returns why a handover cannot start in this pair now, or `None` if it can.
     pub fn hand_over_blocker(&self, pair: &PairRow) -> Option<Reason> {
         check_pair_idle(&self.tables, pair).err()
     }
 
-    /// Why the open hand-over of this pair cannot succeed.
+    /// Returns why the pair's open handover can no longer succeed, or `None` if it still can or
+    /// none is open.
     pub fn hand_over_abort_reason(&self, pair: &PairRow) -> Option<Reason> {
         invalidation_reason(&self.tables, pair)
     }
 }
 
-/// Takes the answer to the present task of a hand-over.
+/// Applies a site's reply to its current handover task, and reassigns the partition once both sites
+/// have acknowledged.
 pub(super) fn advance(tx: &mut Transaction<'_>, pair: &mut PairRow, fact: &SiteFact) {
     if let Some(why) = invalidation_reason(tx.tables(), pair) {
         return abort(tx, pair, &why);
@@ -133,7 +140,7 @@ pub(super) fn advance(tx: &mut Transaction<'_>, pair: &mut PairRow, fact: &SiteF
     pair.hand_over = Some(open);
 }
 
-/// Ends the open hand-over, if there is one. The owner stays.
+/// Aborts the open handover, if any. The partition keeps its owner.
 pub(super) fn abort(tx: &mut Transaction<'_>, pair: &mut PairRow, why: impl Into<Reason>) {
     let why = &why.into();
     let Some(open) = pair.open_hand_over().cloned() else { return };

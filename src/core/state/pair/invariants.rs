@@ -1,11 +1,12 @@
-//! What must be true of the row of a pair, and of each change of it.
+//! Checks the invariants of an active-active pair's row. In particular, epochs never decrease, and
+//! a partition changes its owner only through a completed handover or takeover.
 
 use super::row::{HandOverStage, PairRow, TakeoverStage};
 use crate::reason;
 use crate::state::invariants::{InvariantViolation, require};
 use crate::state::tables::Tables;
 
-/// `old` is the row before the entry.
+/// Checks the pair's row and its change from `old`, the row before the current log entry.
 pub(in crate::state) fn check(
     tables: &Tables,
     old: Option<&PairRow>,

@@ -1,5 +1,6 @@
-//! The pairs table: which site owns each partition, and the one hand-over or takeover that may be open
-//! (protocol.md P).
+//! State machine for active-active pairs. A pair consists of two services, called sites, and each
+//! partition of the data is writable at one site only. The state records the owner of each
+//! partition, and the handover (planned) or takeover (after a site is lost) in progress.
 //!
 //! ```text
 //! hand-over   Checks ──Ready──> Shuts ──Shut and Holds──> Assigned
@@ -7,11 +8,14 @@
 //! takeover    Asked ──yes──> Fenced ──proof──> Out ──Pledged──> Taken ──Exported──> Returned
 //!                └─────────────┴──> Withdrawn
 //! ```
-//! `tests/model/partitions` is the checked model of these rules. A handler changes a copy of the row, and
-//! the copy is written when nothing can refuse the entry any more.
 //!
-//! - [`row`] the row; `order` what each site is told; `invariants` what must be true of it.
-//! - `declare`, `hand_over`, `takeover`: what people and the leader ask for. `report`: what sites answer.
+//! `tests/model/partitions` model-checks these rules. A handler modifies a copy of the row, which
+//! is saved only after all validation has passed.
+//!
+//! - [`row`] defines the stored state, `order` derives the command for each site, and `invariants`
+//!   checks each change.
+//! - `declare`, `hand_over` and `takeover` handle requests from operators and the Raft leader.
+//!   `report` handles reports from the sites.
 
 mod declare;
 mod hand_over;
@@ -41,10 +45,10 @@ use crate::reply::{Rejection, Reply, RoleRule};
 use crate::site::{PairSide, SiteReport};
 use crate::spec::PairSpec;
 
-/// What can be asked of a pair. A new variant goes to the end.
+/// A command that changes an active-active pair. New variants must be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum PairChange {
-    /// Declares it, or changes its declaration.
+    /// Creates the pair, or changes its declaration.
     #[n(0)]
     Declare {
         #[n(0)]
@@ -52,16 +56,16 @@ pub enum PairChange {
         #[n(1)]
         expect: Expect,
     },
-    /// Removes the declaration. The databases stay as they are.
+    /// Removes the pair's declaration. The databases are left unchanged.
     #[n(1)]
     Delete {
         #[n(0)]
         expect: Expect,
     },
-    /// The primary of a site reports.
+    /// A report from the primary of one site.
     #[n(2)]
     Report(#[n(0)] SiteReport),
-    /// Opens a hand-over.
+    /// Starts the handover of a partition to the site `to`.
     #[n(3)]
     Move {
         #[n(0)]
@@ -71,7 +75,7 @@ pub enum PairChange {
         #[n(2)]
         reason: Reason,
     },
-    /// The leader or an operator ends a hand-over before its assignment.
+    /// The Raft leader or an operator aborts a handover before the partition is reassigned.
     #[n(4)]
     GiveUp {
         #[n(0)]
@@ -79,7 +83,8 @@ pub enum PairChange {
         #[n(1)]
         reason: Reason,
     },
-    /// Operators have a site load the other one's partitions again. A lost site then exports nothing.
+    /// An operator makes a site reload the other site's partitions. A returning lost site then
+    /// skips the export of its unreplicated transactions.
     #[n(5)]
     Refill {
         #[n(0)]
@@ -87,7 +92,7 @@ pub enum PairChange {
         #[n(1)]
         reason: Reason,
     },
-    /// Asks people whether the other site is to take over from `lost`.
+    /// Requests approval for the other site to take over the partitions of `lost`.
     #[n(6)]
     Ask {
         #[n(0)]
@@ -95,7 +100,7 @@ pub enum PairChange {
         #[n(1)]
         reason: Reason,
     },
-    /// The leader ends a question that is out of date.
+    /// The Raft leader withdraws a takeover's approval request that is out of date.
     #[n(7)]
     Withdraw {
         #[n(0)]
@@ -103,7 +108,7 @@ pub enum PairChange {
         #[n(1)]
         reason: Reason,
     },
-    /// One person's answer.
+    /// One approver's vote on a takeover.
     #[n(8)]
     Vote {
         #[n(0)]
@@ -113,7 +118,7 @@ pub enum PairChange {
         #[n(2)]
         reason: Reason,
     },
-    /// The leader has found the proof that the lost site's primary has ended.
+    /// The Raft leader has found proof that the lost site's primary is fenced.
     #[n(9)]
     ConfirmOut {
         #[n(0)]
@@ -122,7 +127,7 @@ pub enum PairChange {
 }
 
 impl PairChange {
-    /// Its name in the audit record of a refused attempt.
+    /// Returns the name of this command in the audit record of a refused attempt.
     pub(crate) const fn attempt(&self) -> &'static str {
         match self {
             Self::Declare { .. } => "pair.put",
@@ -135,7 +140,7 @@ impl PairChange {
         }
     }
 
-    /// Why it is asked for; empty: it does not say.
+    /// Returns the reason given for this command, or `None` if the command has no reason field.
     pub fn reason(&self) -> Option<&Reason> {
         match self {
             Self::Move { reason, .. }

@@ -1,4 +1,5 @@
-//! What follows from the row of a pair and the roles of its sites: orders, and the names of routes.
+//! Derives the command for each site of an active-active pair, and resolves the route names of
+//! partitions. Both follow from the pair's row and the role state of its two sites.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use crate::state::ReplicatedState;
 use crate::state::tables::Tables;
 
 impl ReplicatedState {
-    /// The pair that a service is a site of.
+    /// Returns the active-active pair that this service is a site of, and which side it is.
     pub fn pair_of(&self, site: &ServiceName) -> Option<(&Arc<PairRow>, PairSide)> {
         self.tables.pair_of(site)
     }
 
-    /// The pairs whose own row, or a row of one of their sites, is among these changes.
+    /// Returns the pairs affected by these changes, either directly or through one of their sites.
     pub fn pairs_touched<'a>(&'a self, changes: &'a [RowChange]) -> Vec<&'a PairRow> {
         let pairs = changes.iter().filter_map(|change| match change {
             RowChange::Pair(pair) => Some(&**pair),
@@ -31,12 +32,12 @@ impl ReplicatedState {
         by_name.into_values().collect()
     }
 
-    /// The partition whose routes have this name, `PAIR/PARTITION`.
+    /// Looks up a partition by its route name, `PAIR/PARTITION`.
     pub fn partition_named(&self, route: &ServiceName) -> Option<(&Arc<PairRow>, &PartitionName)> {
         self.tables.partition_named(route)
     }
 
-    /// The newest epoch that the routes of a service or a partition can have.
+    /// Returns the highest epoch that the routes of a service or partition can currently have.
     pub fn route_epoch(&self, route: &ServiceName) -> Epoch {
         let of = |name| self.tables.role_epoch(name);
         match self.partition_named(route) {
@@ -45,12 +46,13 @@ impl ReplicatedState {
         }
     }
 
-    /// Whether a service has a promoted primary with a lease, and no role change.
+    /// True if the service has a promoted primary with a lease, and no fence is open.
     pub fn is_serving(&self, site: &ServiceName) -> bool {
         self.tables.is_serving(site)
     }
 
-    /// What the primary of a service is to do as a site; `None`: the service is no site.
+    /// Returns the command for this service's primary as a site of a pair, or `None` if the service
+    /// is not in a pair.
     pub fn site_order(&self, site: &ServiceName) -> Option<SiteOrder> {
         let ((pair, me), rows) = (self.pair_of(site)?, &self.tables);
         let gates = pair.spec.partitions.iter().map(|one| WriteGate {
@@ -78,7 +80,8 @@ impl ReplicatedState {
         })
     }
 
-    /// What the present primary of a site has reported of its stream.
+    /// Returns the state of replication from the other site, as reported by this site's current
+    /// primary.
     pub fn stream_of<'p>(
         &self,
         pair: &'p PairRow,
@@ -124,8 +127,9 @@ impl Tables {
     }
 }
 
-/// P6: the log decides which server is heard. A site that was given up is heard until it is out, so that
-/// as little as possible is lost.
+/// Returns the server from which site `me` may receive changes, or `None` if there is none; see the
+/// publisher admission rule (P6). Changes from a lost site are accepted until its primary is proven
+/// fenced, so that as little as possible is lost.
 fn subscription_state(rows: &Tables, pair: &PairRow, me: PairSide) -> Option<SubscriptionState> {
     let stage = pair.takeover.as_ref().map(|it| &it.stage);
     let is_cut = matches!(stage, Some(TakeoverStage::Out | TakeoverStage::Taken(_)));
@@ -137,7 +141,8 @@ fn subscription_state(rows: &Tables, pair: &PairRow, me: PairSide) -> Option<Sub
     let primary = rows.services().get(other)?.spec.instance(role.holder.as_ref()?)?;
     let source = PeerPrimary { epoch: role.epoch, address: primary.address.clone() };
     let Some(id) = pair.sites[me].refill else { return Some(SubscriptionState::From(source)) };
-    // After a waived proof, a fenced primary may still write what the other site owns by now.
+    // If approvers waived the fencing proof, a primary that is being fenced may still write to
+    // partitions that the other site now owns.
     let own = rows.roles().get(&pair.spec.sites[me]);
     if role.fence.is_some() || own.is_some_and(|own| own.fence.is_some()) {
         return None;
@@ -149,7 +154,7 @@ fn subscription_state(rows: &Tables, pair: &PairRow, me: PairSide) -> Option<Sub
 }
 
 impl PairRow {
-    /// The work that the log waits for from one site.
+    /// Returns the task that the state machine is waiting for site `me` to complete.
     pub fn task(&self, me: PairSide) -> SiteTask {
         match self.takeover.as_ref().map(|it| (&it.stage, it.lost == me)) {
             Some((TakeoverStage::Fenced, true)) => return SiteTask::Close,

@@ -1,4 +1,5 @@
-//! The reports of sites. Only a site's present primary is believed, and a receipt only for the present order.
+//! Applies reports from the two sites of an active-active pair. A report is accepted only from a
+//! site's current primary, and a task's acknowledgement only for the pair's current epoch.
 
 use super::row::{PairRow, TakeoverStage};
 use super::{hand_over, takeover, wrong_phase};
@@ -14,7 +15,7 @@ use crate::site::{
 use crate::state::describe::{check_text_length, invalid};
 use crate::state::journal::Transaction;
 
-/// The site whose primary sends this report.
+/// Returns the site whose current primary sent this report, and rejects any other sender.
 fn reporting_site(
     tx: &Transaction<'_>,
     pair: &PairRow,
@@ -42,7 +43,7 @@ fn text_of(fact: &SiteFact) -> &str {
     }
 }
 
-/// A receipt that comes late or twice changes nothing, and is no error.
+/// Applies a site's report. A late or duplicate acknowledgement is ignored without an error.
 pub(super) fn apply_report(
     tx: &mut Transaction<'_>,
     pair: &mut PairRow,
@@ -122,7 +123,8 @@ fn record_stream_state(
     pair.sites[me].stream = Some(now);
 }
 
-/// P4: the highest epoch that a site has recorded names the owner.
+/// Records the partition owners that a site has stored. Once both sites have reported, the record
+/// with the highest epoch determines each owner; see the partition ownership recovery rule (P4).
 fn record_inventory(
     tx: &mut Transaction<'_>,
     pair: &mut PairRow,
@@ -174,7 +176,8 @@ fn record_inventory(
     Ok(())
 }
 
-/// Orders a refill. Owners must not change while it runs, or it would leave a partition out (P11).
+/// Makes a site reload the other site's partitions, and aborts any open handover. If an owner
+/// changed during the reload, a partition would be omitted; see the atomic reload rule (P11).
 fn request_reload(
     tx: &mut Transaction<'_>,
     pair: &mut PairRow,
@@ -187,7 +190,8 @@ fn request_reload(
     tx.audit("site.refill", pair.spec.sites[side].as_str(), why, &outcome);
 }
 
-/// The lost site loads everything. The other one loads nothing, and begins a new stream behind the lost
+/// Records that the lost site has returned, and starts a reload at both sites. The lost site loads
+/// everything. The surviving site loads no rows, but starts a new replication stream after the lost
 /// transactions.
 fn record_site_return(
     tx: &mut Transaction<'_>,

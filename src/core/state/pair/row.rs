@@ -1,4 +1,5 @@
-//! The row of a pair.
+//! The stored state of an active-active pair: the owner of each partition, the state of its two
+//! halves (called sites), and the most recent handover and takeover.
 
 use std::collections::BTreeMap;
 
@@ -13,72 +14,78 @@ use crate::site::{
 use crate::spec::PairSpec;
 use crate::state::role::row::Approval;
 
-/// Everything that the log knows of one pair.
+/// The replicated state of one active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct PairRow {
-    /// As declared.
+    /// The pair's declaration.
     #[n(0)]
     pub spec: PairSpec,
-    /// The revision of that declaration.
+    /// Revision of the current declaration.
     #[n(1)]
     pub declared: Revision,
     /// The revision of the last change.
     #[n(2)]
     pub changed: Revision,
-    /// The epoch of the sites' orders. A report of a task counts only under this one.
+    /// Epoch of the commands sent to the sites. A task's acknowledgement is accepted only for this
+    /// epoch.
     #[n(3)]
     pub epoch: Epoch,
-    /// One for each declared partition; none at all until the sites have reported their records (P4).
+    /// The owner of each declared partition. Empty until the sites have reported the owners that
+    /// they have stored; see the partition ownership recovery rule (P4).
     #[n(4)]
     pub grants: BTreeMap<PartitionName, PartitionGrant>,
-    /// In the order of the declaration.
+    /// The state of the two sites, in the order of the declaration.
     #[n(5)]
     pub sites: [SiteState; 2],
-    /// The newest hand-over.
+    /// The most recent handover, whether in progress or finished.
     #[n(6)]
     pub hand_over: Option<HandOver>,
-    /// The newest takeover.
+    /// The most recent takeover, whether in progress or finished.
     #[n(7)]
     pub takeover: Option<Takeover>,
-    /// The newest export, with its site and the number of its takeover. A later question does not hide it.
+    /// The most recent export of a lost site's unreplicated transactions, with that site and the
+    /// takeover's id. It is stored separately so that a later takeover request does not hide it.
     #[n(8)]
     pub exported: Option<(PairSide, Revision, LostTransactionExport)>,
 }
 
-/// The owner of one partition.
+/// The assignment of one partition to its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct PartitionGrant {
-    /// The site that may write it.
+    /// The site that may write to the partition.
     #[n(0)]
     pub owner: PairSide,
-    /// The epoch of the assignment. It only rises (S3).
+    /// Epoch of the assignment, which never decreases; see the monotonic epoch rule (S3).
     #[n(1)]
     pub epoch: Epoch,
-    /// The barrier of the hand-over that made it the owner; [`Epoch::NONE`]: it needs none.
+    /// Identifies the barrier commit of the handover that made this site the owner; [`Epoch::NONE`]
+    /// if the owner needs no barrier.
     #[n(2)]
     pub barrier: Epoch,
-    /// The owner has opened the gate, so clients are sent there.
+    /// True once the owner has opened its write gate, so that clients can be routed to it.
     #[n(3)]
     pub is_confirmed: bool,
 }
 
-/// What is known of one site.
+/// The state of one half of an active-active pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SiteState {
-    /// Its records, while the log waits for those of the other site.
+    /// The partition owners that this site has reported, kept until the other site reports too.
     #[n(0)]
     #[serde(rename = "survey")]
     pub inventory: Option<SiteInventory>,
-    /// It has been filled, and has not been given up since. Only such a site gets a partition.
+    /// True if the site has a complete copy: it was loaded, and has not been taken over since. Only
+    /// such a site is given a partition.
     #[n(1)]
     pub is_whole: bool,
-    /// The refill that it owes.
+    /// Id of the reload that this site still has to perform; `None` if no reload is outstanding.
     #[n(2)]
     pub refill: Option<Epoch>,
-    /// Its stream from the other site, with the epoch of the primary that said so.
+    /// The state of replication from the other site, with the epoch of the primary that reported
+    /// it.
     #[n(3)]
     pub stream: Option<(Epoch, SiteReplicationState)>,
-    /// What people have to mend; empty: nothing.
+    /// A problem that an operator must fix; empty if there is none.
     #[n(4)]
     pub problem: String,
 }
@@ -86,30 +93,31 @@ pub struct SiteState {
 /// A planned change of a partition's owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HandOver {
-    /// The revision that opened it.
+    /// Revision at which the handover began.
     #[n(0)]
     pub id: Revision,
-    /// The partition.
     #[n(1)]
     pub partition: PartitionName,
-    /// The next owner.
+    /// The site that becomes the owner.
     #[n(2)]
     pub to: PairSide,
-    /// The epochs of the two primaries. It is void under any others.
+    /// Epochs of the two sites' primaries when the handover began. The handover is aborted if
+    /// either changes.
     #[n(3)]
     pub roles: [Epoch; 2],
-    /// Where it stands.
     #[n(4)]
     pub stage: HandOverStage,
 }
 
-/// Where a hand-over stands.
+/// The stages of a partition handover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum HandOverStage {
-    /// The owner writes on, and checks whether the gap would be short.
+    /// The owner still accepts writes, and checks whether the write pause would be short.
     #[n(0)]
     Checks,
-    /// Route and gate are closed. The two flags are the receipts.
+    /// The partition's route and write gate are being closed. `is_shut` is the old owner's
+    /// acknowledgement, and `is_held` is the new owner's acknowledgement that the barrier commit
+    /// has arrived.
     #[n(1)]
     Shuts {
         #[n(0)]
@@ -117,86 +125,91 @@ pub enum HandOverStage {
         #[n(1)]
         is_held: bool,
     },
-    /// The other site is the owner.
+    /// The handover is complete, and the other site owns the partition.
     #[n(2)]
     Assigned,
-    /// The owner has stayed, for this reason.
+    /// The handover was aborted for this reason, and the owner is unchanged.
     #[n(3)]
     GivenUp(#[n(0)] Reason),
 }
 
-/// The loss of a site, from the question to its return.
+/// The transfer of a lost site's partitions to the surviving site, from the approval request until
+/// the lost site returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Takeover {
-    /// The site that is given up.
+    /// The site that is considered lost.
     #[n(0)]
     pub lost: PairSide,
-    /// The epoch of its primary when people were asked.
+    /// Epoch of the lost site's primary when approval was requested.
     #[n(1)]
     pub role: Epoch,
-    /// The principal that asked.
+    /// The principal that requested the takeover.
     #[n(2)]
     pub by: String,
-    /// Why.
+    /// The reason that the requester gave.
     #[n(3)]
     pub reason: Reason,
-    /// The question. Its candidate is the other site.
+    /// The approval request. Its candidate is the surviving site.
     #[n(4)]
     pub asked: Approval,
-    /// Where it stands.
     #[n(5)]
     pub stage: TakeoverStage,
 }
 
-/// Where a takeover stands.
+/// The stages of a site takeover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum TakeoverStage {
-    /// People are asked, or have said no.
+    /// The approval request is waiting for votes, or was denied.
     #[n(0)]
     Asked,
-    /// People have said yes. The site's gates are ordered shut, and its primary is fenced.
+    /// The takeover is approved. The lost site is instructed to close its write gates, and Regent
+    /// is fencing its primary.
     #[n(1)]
     Fenced,
-    /// Its primary has ended, or people have waived the proof. The other site is to pledge.
+    /// The lost site's primary is proven fenced, or approvers waived that proof. The surviving site
+    /// must now make its durable promise.
     #[n(2)]
     Out,
-    /// The other site owns everything. It has the lost site's commits up to this position.
+    /// The surviving site owns every partition. It has the lost site's commits up to this position.
     #[n(3)]
     Taken(#[n(0)] AppliedPosition),
-    /// The site is back. `None`: operators had it refilled without an export.
+    /// The lost site has returned and exported its unreplicated transactions. `None` if an operator
+    /// had it reloaded without an export.
     #[n(4)]
     Returned(#[n(0)] Option<LostTransactionExport>),
-    /// It ended before anything was taken over, for this reason.
+    /// The takeover was withdrawn for this reason, before any partition changed its owner.
     #[n(5)]
     Withdrawn(#[n(0)] Reason),
 }
 
 impl Takeover {
-    /// Whether the cluster asked by itself.
+    /// True if a coordinator requested the takeover, rather than an operator.
     pub fn is_automatic(&self) -> bool {
         self.by.starts_with("node/")
     }
 }
 
 impl PairRow {
-    /// Whether the log waits for the sites' records.
+    /// True while the partitions have no owners, because the sites have not yet reported the owners
+    /// that they have stored.
     pub fn awaits_inventory(&self) -> bool {
         self.grants.is_empty()
     }
 
-    /// The hand-over that is open.
+    /// Returns the handover in progress, if any.
     pub fn open_hand_over(&self) -> Option<&HandOver> {
         use HandOverStage::{Checks, Shuts};
         self.hand_over.as_ref().filter(|it| matches!(it.stage, Checks | Shuts { .. }))
     }
 
-    /// Whether a hand-over has closed the route of this partition, and ordered its gate shut.
+    /// True if a handover has closed this partition's route and has instructed the owner to close
+    /// the write gate.
     pub fn is_closing_gate(&self, partition: &PartitionName) -> bool {
         self.open_hand_over()
             .is_some_and(|it| it.partition == *partition && it.stage != HandOverStage::Checks)
     }
 
-    /// The site that people have given up, until it has returned.
+    /// Returns the lost site of an approved takeover, until that site has returned.
     pub fn lost_site(&self) -> Option<PairSide> {
         use TakeoverStage::{Fenced, Out, Taken};
         self.takeover
@@ -205,12 +218,13 @@ impl PairRow {
             .map(|it| it.lost)
     }
 
-    /// The takeover that waits for answers, or that people have denied.
+    /// Returns the takeover whose approval request is waiting for votes or was denied.
     pub fn requested_takeover(&self) -> Option<&Takeover> {
         self.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Asked)
     }
 
-    /// The site that may write a partition now. This is the only place that opens a gate (P2).
+    /// Returns the site that may write to the partition now, or `None` if neither may. Only this
+    /// function decides that a write gate is open; see the write gate authority rule (P2).
     pub fn writer(&self, partition: &PartitionName) -> Option<PairSide> {
         let owner = self.grants.get(partition)?.owner;
         (!self.is_closing_gate(partition) && self.lost_site() != Some(owner)).then_some(owner)
@@ -221,8 +235,8 @@ impl PairRow {
         self.grants.values().any(|grant| grant.owner == side)
     }
 
-    /// Whether a site's copy of the other one's partitions is fit for reads. It stays so through a failover
-    /// inside a site, until the stream is reported as stalled.
+    /// True if the site's copy of the other site's partitions can serve reads. This remains true
+    /// during a failover within a site, until replication is reported as stalled.
     pub fn has_readable_copy(&self, side: PairSide) -> bool {
         let site = &self.sites[side];
         site.is_whole
@@ -231,7 +245,8 @@ impl PairRow {
             && !matches!(site.stream, Some((_, SiteReplicationState::Stalled { .. })))
     }
 
-    /// Gives a partition to a site under `epoch`, which becomes the epoch of the orders.
+    /// Assigns a partition to a site under `epoch`, which also becomes the epoch of the commands
+    /// sent to the sites.
     pub(super) fn assign(&mut self, partition: &PartitionName, owner: PairSide, epoch: Epoch) {
         let same = self.grants.get(partition).filter(|old| old.owner == owner);
         let barrier = same.map_or(Epoch::NONE, |old| old.barrier);
@@ -242,7 +257,6 @@ impl PairRow {
         self.epoch = epoch;
     }
 
-    /// The names of all declared partitions.
     pub(super) fn partition_names(&self) -> Vec<PartitionName> {
         self.spec.partitions.iter().map(|one| one.name.clone()).collect()
     }

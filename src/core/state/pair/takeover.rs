@@ -1,8 +1,11 @@
-//! The loss of a site (protocol.md P10): a question with the bound, a fence, a proof, a pledge.
+//! The takeover of a lost site's partitions by the other site of an active-active pair. Under the
+//! site takeover rule (P10), it needs an approval of the loss bound, proof that the lost primary is
+//! fenced, and the surviving site's durable promise.
 //!
-//! The yes that completes the approval fences the site's primary for good. So a renewal of that primary comes
-//! either before this entry and outdates the question, or after it and is refused. Each later primary of the
-//! site sets its gates before it lets clients in (P3).
+//! The vote that completes the approval also opens a fence for the lost site's primary. A lease
+//! renewal by that primary therefore either precedes this log entry and invalidates the request, or
+//! follows it and is refused. Any later primary of that site sets its write gates before it admits
+//! clients; see the write gate initialization rule (P3).
 
 use super::row::{PairRow, Takeover, TakeoverStage};
 use super::{hand_over, wrong_phase};
@@ -36,8 +39,9 @@ fn approval_rules(rows: &Tables, site: &ServiceName) -> ApprovalPolicy {
     rows.services().get(site).map(|row| row.spec.policy.approvals.clone()).unwrap_or_default()
 }
 
-/// The loss in milliseconds if the other site has `beat`: at most, and if the primary ended when it was heard
-/// last. All instants are on that primary's clock.
+/// Returns the maximum and the likely data loss in milliseconds, given the newest heartbeat that
+/// the surviving site has received. The likely loss assumes that the primary stopped right after
+/// its last contact. All instants are on the lost primary's clock, and `None` means unknown.
 fn loss_ms(
     rows: &Tables,
     site: &ServiceName,
@@ -55,8 +59,9 @@ fn loss_ms(
     known().unwrap_or_default()
 }
 
-/// The same by the newest beat that the other site has reported. There is no bound while the primary renews,
-/// or while the other site owes a refill: it may lack whole tables then.
+/// Returns the maximum and the likely loss for the newest heartbeat that the surviving site has
+/// reported. Both are unknown while the lost site's primary still renews its lease, or while the
+/// surviving site has a reload outstanding and so may lack whole tables.
 fn current_loss_ms(rows: &Tables, pair: &PairRow, lost: PairSide) -> (Option<u64>, Option<u64>) {
     let site = &pair.spec.sites[lost];
     match rows.stream_of(pair, lost.other()).filter(|_| pair.sites[lost.other()].refill.is_none()) {
@@ -67,7 +72,7 @@ fn current_loss_ms(rows: &Tables, pair: &PairRow, lost: PairSide) -> (Option<u64
     }
 }
 
-/// Whether the other site could take everything over.
+/// Checks that the surviving site can take over all partitions.
 fn check_takeover_possible(rows: &Tables, pair: &PairRow, lost: PairSide) -> Result<(), Reason> {
     let heir = &pair.spec.sites[lost.other()];
     if let Some(closed) = pair.lost_site() {
@@ -81,7 +86,8 @@ fn check_takeover_possible(rows: &Tables, pair: &PairRow, lost: PairSide) -> Res
     }
 }
 
-/// Why a question does not describe the situation any more.
+/// Returns why a takeover's approval request no longer describes the situation, or `None` if it
+/// still does.
 fn outdated_reason(rows: &Tables, pair: &PairRow, open: &Takeover, now: WallMs) -> Option<Reason> {
     let site = &pair.spec.sites[open.lost];
     let (shown, (bound, _)) = (open.asked.loss.ms, current_loss_ms(rows, pair, open.lost));
@@ -96,11 +102,13 @@ fn outdated_reason(rows: &Tables, pair: &PairRow, open: &Takeover, now: WallMs) 
     }
 }
 
-/// What proves that the lost site's primary has ended.
+/// Returns the proof that the lost site's primary is fenced, or an error that explains what is
+/// missing.
 fn fencing_proof(rows: &Tables, pair: &PairRow, open: &Takeover) -> Result<Reason, Reason> {
     let case =
         failover_evidence(rows, &pair.spec.sites[open.lost]).ok_or(reason!(never_had_primary))?;
-    // After a restore the log knows no holder, so no fence was opened and nothing is proved.
+    // After a coordinator restore the state machine did not know the primary, so no fence was
+    // opened and nothing is proven.
     if open.role.incarnation != rows.cluster().incarnation.counter {
         return Err(reason!(primary_unknown_since_restore));
     }
@@ -110,8 +118,9 @@ fn fencing_proof(rows: &Tables, pair: &PairRow, open: &Takeover) -> Result<Reaso
     case.fencing_proof_without_approval().map(FencingProof::reason)
 }
 
-/// The epoch of a site's primary. A fence without a holder raises the epoch too (G1), but no primary has led
-/// that one, so a higher epoch would prove nothing about the former primary.
+/// Returns the epoch of a site's primary, or `Epoch::NONE` if it has none. A fence opened under the
+/// missing former primary rule (G1) also raises the epoch, but no primary has served in that epoch,
+/// so a later increase would prove nothing about the former primary.
 fn granted_epoch(rows: &Tables, site: &ServiceName) -> Epoch {
     let has_holder = rows.roles().get(site).is_some_and(|role| role.holder.is_some());
     let is_granted = has_holder || rows.cluster().feature_level < EVIDENCE_LEVEL;
@@ -119,17 +128,19 @@ fn granted_epoch(rows: &Tables, site: &ServiceName) -> Epoch {
 }
 
 impl ReplicatedState {
-    /// Whether people could be asked to give this site up.
+    /// True if approval can be requested for a takeover from the site `lost`.
     pub fn may_take_over(&self, pair: &PairRow, lost: PairSide) -> bool {
         check_takeover_possible(&self.tables, pair, lost).is_ok()
     }
 
-    /// Why the question of this pair is to be withdrawn.
+    /// Returns why the pair's takeover request must be withdrawn, or `None` if it is still valid or
+    /// there is none.
     pub fn takeover_withdrawal_reason(&self, pair: &PairRow, now: WallMs) -> Option<Reason> {
         outdated_reason(&self.tables, pair, pair.requested_takeover()?, now)
     }
 
-    /// For a takeover that waits for its proof: that proof, or what is missing.
+    /// Returns the fencing proof for an approved takeover, or an error that explains what is
+    /// missing. Returns `None` if no takeover is waiting for that proof.
     pub fn proof_of_takeover(&self, pair: &PairRow) -> Option<Result<Reason, Reason>> {
         let open = pair.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Fenced)?;
         Some(fencing_proof(&self.tables, pair, open))
@@ -202,7 +213,7 @@ pub(super) fn withdraw(
     Ok(())
 }
 
-/// The takeover with this number, if people can still decide about it.
+/// Returns the takeover with this id, or an error if approvers can no longer vote on it.
 fn votable_takeover(
     tx: &Transaction<'_>,
     pair: &PairRow,
@@ -263,7 +274,8 @@ pub(super) fn vote(
     Ok(())
 }
 
-/// Makes sure that the site's primary renews no more.
+/// Opens a fence for the site's primary, unless one is open, so that the primary can no longer
+/// renew its lease.
 fn fence_site_primary(
     tx: &mut Transaction<'_>,
     site: &ServiceName,
@@ -283,8 +295,8 @@ fn fence_site_primary(
     }
 }
 
-/// The primary that people gave up must not renew again: the bound that they saw counts from its last
-/// renewal.
+/// Rejects cancelling the fence of a site whose takeover is approved. That primary must not renew
+/// its lease again, because the approved loss bound is measured from its last renewal.
 pub(in crate::state) fn check_fence_closable(
     rows: &Tables,
     site: &ServiceName,
@@ -322,12 +334,13 @@ pub(super) fn mark_proven_fenced(
 ) {
     let Some(open) = &mut pair.takeover else { return };
     (open.stage, pair.epoch) = (TakeoverStage::Out, tx.epoch());
-    // People have accepted the loss of whatever the other site lacks.
+    // The approvers accepted the loss of whatever the surviving site lacks, so no owner waits for a
+    // handover barrier.
     pair.grants.values_mut().for_each(|grant| grant.barrier = Epoch::NONE);
     tx.audit("site.out", pair.spec.sites[open.lost].as_str(), why, reason!(site_out));
 }
 
-/// The other site has pledged, and gets everything.
+/// Assigns all partitions to the surviving site, which has made its durable promise.
 pub(super) fn transfer_partitions(
     tx: &mut Transaction<'_>,
     pair: &mut PairRow,
@@ -358,7 +371,8 @@ pub(super) fn transfer_partitions(
     tx.audit("site.taken_over", pair.spec.name.as_str(), &why, &outcome);
 }
 
-/// A restored log learns of a takeover from the pledge that the surviving site has kept.
+/// Reconstructs a takeover after a coordinator restore, from the durable promise that the surviving
+/// site has stored.
 pub(super) fn recover_takeover(
     tx: &mut Transaction<'_>,
     pair: &mut PairRow,

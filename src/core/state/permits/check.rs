@@ -1,8 +1,9 @@
-//! The stop check (V1): if an instance stops now, or stops streaming, does its service still take writes,
-//! and keep a whole copy beside the primary?
+//! The stop check of the disruption permit rule (V1): if an instance stops or stops streaming now,
+//! does its service still accept writes and keep a complete copy besides the primary?
 //!
-//! The log cannot see streams, so the caller names the standbys that stream. Of these, the check counts only
-//! those that the log does not know to be lost. The leader adds the forecast (`decide::forecast::stop`).
+//! The state machine cannot observe replication, so the caller lists the streaming standbys, and
+//! the check ignores those that are known to be lost. The Raft leader adds a forecast to the result
+//! (`decide::forecast::stop`).
 
 use std::collections::BTreeSet;
 
@@ -18,21 +19,22 @@ use crate::state::role::row::ServiceRole;
 use crate::state::tables::Tables;
 use crate::state::version::EVIDENCE_LEVEL;
 
-/// The result of the stop check.
+/// The effect that stopping one instance would have on its service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopCheckResult {
-    /// Writes go on, and a whole copy stays.
+    /// Writes continue, and a standby with a complete copy remains.
     Safe,
-    /// Writes go on, but only the primary has the newest commits. No wait would change that.
+    /// Writes continue, but only the primary has the newest commits. Postponing the stop would not
+    /// help.
     Unprotected(Reason),
-    /// Writes pause. No wait would change that.
+    /// Writes pause. Postponing the stop would not help.
     Pauses(Reason),
-    /// The stop must wait.
+    /// The stop must be postponed for this reason.
     Waits(Reason),
 }
 
 impl StopCheckResult {
-    /// One word for the wire and for scripts.
+    /// Returns the one-word form used in the API and in scripts.
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Safe => "safe",
@@ -42,7 +44,7 @@ impl StopCheckResult {
         }
     }
 
-    /// The rank of the answer, the most permissive first.
+    /// Returns the verdict's rank, from 0 for the most permissive to 3 for the strictest.
     pub const fn strictness(&self) -> u8 {
         match self {
             Self::Safe => 0,
@@ -52,13 +54,13 @@ impl StopCheckResult {
         }
     }
 
-    /// This answer, unless the other one is stricter.
+    /// Returns the stricter of the two verdicts, or `self` if they are equally strict.
     #[must_use]
     pub fn or_stricter(self, other: Self) -> Self {
         if other.strictness() > self.strictness() { other } else { self }
     }
 
-    /// The cost, or the obstacle.
+    /// Returns the explanation: the effect of the stop, or why it must wait.
     pub fn reason(&self) -> Reason {
         match self {
             Self::Safe => reason!(stop_safe),
@@ -68,8 +70,8 @@ impl StopCheckResult {
 }
 
 impl ReplicatedState {
-    /// The stop check. `streaming` has the standbys that stream from the primary; `instance` among them, if
-    /// it does.
+    /// Checks what stopping `instance` now would do to the service. `streaming` lists all standbys
+    /// that stream from the primary, including `instance` if it does.
     pub fn check_stop(
         &self,
         service: &ServiceName,
@@ -80,7 +82,7 @@ impl ReplicatedState {
     }
 }
 
-/// Whether the log knows nothing against counting on this instance.
+/// True if the instance has a session and is not quarantined.
 pub(super) fn is_available(rows: &Tables, role: &ServiceRole, instance: &InstanceName) -> bool {
     let row = role.instances.get(instance);
     row.is_some_and(|row| row.quarantined.is_none() && rows.sessions().contains_key(&row.session))
@@ -100,7 +102,8 @@ pub(super) fn check_stop(
         return StopCheckResult::Waits(reason!(operation_open, id = fence.operation));
     }
     if instance != primary && !streaming.contains(instance) || leaves_out(Mutant::StopChecked) {
-        // The service has nothing of this standby to lose, so its repair waits for no other instance.
+        // A standby that is not streaming contributes nothing, so its repair need not wait for
+        // other instances.
         return StopCheckResult::Safe;
     }
     let maintenance = rows.maintenance().get(name);
@@ -130,10 +133,11 @@ struct StopScenario<'a> {
     role: &'a ServiceRole,
     primary: &'a InstanceName,
     instance: &'a InstanceName,
-    /// The standbys that go on streaming.
+    /// The standbys that continue to stream after the stop.
     remaining_standbys: BTreeSet<&'a InstanceName>,
     never_sync: BTreeSet<&'a InstanceName>,
-    /// A delayed standby reopens its stream only after its whole delay, so no stop waits for it.
+    /// The delayed standbys. A stop never waits for them, because they resume streaming only after
+    /// their whole delay.
     delayed: BTreeSet<&'a InstanceName>,
 }
 
@@ -145,7 +149,7 @@ impl StopScenario<'_> {
             set.members.iter().filter(|it| self.remaining_standbys.contains(it)).count()
                 < set.k as usize
         };
-        // The primary may still wait under a former set.
+        // The primary's commits may still be waiting for an earlier set of synchronous standbys.
         let pauses = set.is_some() && self.role.ack_sets.iter().any(is_short);
         if pauses
             && (self.may_acknowledge(self.primary, instance) || self.role.is_sync_member(instance))
@@ -175,7 +179,8 @@ impl StopScenario<'_> {
         StopCheckResult::Safe
     }
 
-    /// A primary may not start again. Then a standby must be able to take over, and have standbys itself.
+    /// Checks the stop of the primary. The primary might fail to start again, so a standby must be
+    /// able to take over and have enough standbys of its own.
     fn check_primary_stop(&self) -> StopCheckResult {
         let (spec, primary) = (self.spec, self.primary);
         let could_serve = |heir: &&InstanceName| {
@@ -196,7 +201,8 @@ impl StopScenario<'_> {
         }
     }
 
-    /// `cost`, once each standby is back that `helps`, and the sync set has followed.
+    /// Returns `cost`, or `Waits` while a standby for which `helps` is true is missing or the set
+    /// of synchronous standbys is still changing.
     fn wait_or_accept(
         &self,
         helps: impl Fn(&InstanceName) -> bool,
@@ -219,7 +225,8 @@ impl StopScenario<'_> {
         }
     }
 
-    /// Whether the sync set in force has each standby that stays and may acknowledge.
+    /// True unless the set of synchronous standbys still has to change to include a remaining
+    /// eligible standby, or has not yet received all commits. A degraded set counts as settled.
     fn is_sync_set_settled(&self) -> bool {
         self.role.set.as_ref().is_none_or(|set| {
             let is_placed = |one: &&InstanceName| {

@@ -1,8 +1,11 @@
-//! Permits for voluntary disruptions (protocol.md V). A service has at most one.
+//! Permits for voluntary disruptions, such as restarts and drills. A service has at most one permit
+//! at a time.
 //!
-//! `apply` gives a permit only after the stop check, and takes it back in the entry that changes the role, or
-//! that loses a standby on which the check has counted. An agent is told of work or of a drill's fault only
-//! while its instance has the permit. S1 and S2 do not rest on permits.
+//! `apply` issues a permit only after checking that the instance can stop safely (the disruption
+//! permit rule, V1). It revokes the permit in the log entry that changes the primary, or that loses
+//! a standby on which the check relied (the permit revocation rule, V2). An agent receives
+//! maintenance work or a drill's fault only while its instance has the permit. The single writer
+//! (S1) and commit durability (S2) guarantees do not depend on permits.
 
 mod check;
 
@@ -27,34 +30,37 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{MaintenanceKind, RestartTurn};
 
-/// The right to disrupt one instance.
+/// Permission to disrupt one instance, for example by restarting it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Permit {
-    /// The revision that gave it.
+    /// Revision of the log entry that issued the permit.
     #[n(0)]
     pub id: Revision,
     #[n(1)]
     pub instance: InstanceName,
-    /// It ends with this epoch, or with a fence under it.
+    /// The permit is valid only in this epoch, and only while no fence is open.
     #[n(2)]
     pub epoch: Epoch,
     #[n(3)]
     pub purpose: PermitPurpose,
-    /// The standbys on which the check has counted.
+    /// The standbys that the safety check assumed to stay available. Losing one of them revokes the
+    /// permit.
     #[n(4)]
     pub relies_on: BTreeSet<InstanceName>,
 }
 
-/// The disruption.
+/// The disruption that a permit allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum PermitPurpose {
     /// The restart or the reinit with this id.
     #[n(0)]
     Work(#[n(0)] Revision),
-    /// The switchover of the restart with this id. The role change takes the place of the permit.
+    /// The switchover that is part of the restart with this id. No permit is stored, because the
+    /// role change itself excludes other disruptions.
     #[n(1)]
     Switchover(#[n(0)] Revision),
-    /// The standby connects again, under the new name of its stream (D18).
+    /// The standby reconnects under a new replication name; see the replication stream identity
+    /// rule (D18).
     #[n(2)]
     Rename,
     /// The fault that the drill with this id causes.
@@ -63,8 +69,9 @@ pub enum PermitPurpose {
 }
 
 impl Permit {
-    /// Whether `instance` may be disrupted for `purpose`. A node hears of the rows of an entry one by one,
-    /// so the role may be newer than the permit.
+    /// True if this permit allows disrupting `instance` for `purpose`. The role is checked too,
+    /// because a coordinator is notified of a log entry's rows one at a time, so the role may be
+    /// newer than the permit.
     pub fn allows(
         &self,
         instance: &InstanceName,
@@ -80,8 +87,9 @@ impl Permit {
 }
 
 impl MaintenanceTask {
-    /// The answer for this work, of the check's answer. A clone can take hours, so commits never wait for one
-    /// unless an operator has overridden the check. An override ends with its epoch.
+    /// Adjusts the result of the stop check for this maintenance operation. A clone can take hours,
+    /// so it may block commits only if an operator has overridden the check. An override is valid
+    /// only in its own epoch.
     pub fn adjust_stop_verdict(
         &self,
         answer: StopCheckResult,
@@ -108,7 +116,8 @@ fn refused(why: Reason) -> Rejection {
     Rejection::RoleRule { rule: RoleRule::WrongPhase, why }
 }
 
-/// The leader asks for a permit, with the standbys that it has seen stream under the epoch `seen`.
+/// Issues the permit that the Raft leader requests, if the stop check allows it. `streaming` lists
+/// the standbys that the leader saw streaming in the epoch `seen`.
 pub(super) fn request_permit(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -148,12 +157,13 @@ pub(super) fn request_permit(
             work.turn = RestartTurn::Standbys;
         }
         _ => {
-            // The repair of a standby that does not stream relies on no other one.
+            // The repair of a standby that is not streaming relies on no other standby.
             let is_needed = streaming.remove(&instance) || instance == primary;
             streaming.retain(|one| is_needed && is_available(tx.tables(), &role, one));
             let (id, relies_on) = (tx.revision, streaming);
             if purpose == PermitPurpose::Rename {
-                // The primary has no stream, so its name changes with the first one.
+                // The primary has no replication stream of its own, so it is renamed together with
+                // the first standby.
                 extras::rename_streams(tx, name, |one| *one != instance && *one != primary);
             }
             row.permit = Some(Permit { id, instance, epoch: seen, purpose, relies_on });
@@ -174,7 +184,8 @@ fn purpose_reason(purpose: PermitPurpose) -> Reason {
     }
 }
 
-/// The leader ends a permit: a rename is over, or the check would fail now.
+/// Revokes a permit at the Raft leader's request, because a stream rename has finished or the stop
+/// check would now fail.
 pub(super) fn revoke(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -189,7 +200,8 @@ pub(super) fn revoke(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// An empty `why`: the disruption is over, which its own record says.
+/// Removes the service's permit. An empty `why` means that the disruption finished normally; it has
+/// its own audit record, so none is written here.
 fn remove_permit(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) {
     let mut row = maintenance::row_or_default(tx, name);
     let Some(permit) = row.permit.take() else { return };
@@ -200,7 +212,8 @@ fn remove_permit(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) {
     }
 }
 
-/// V2, after each command: ends the permits that the entry has made void.
+/// Runs after each command, and revokes the permits that the log entry has invalidated; see the
+/// permit revocation rule (V2).
 pub(super) fn revoke_invalid_permits(tx: &mut Transaction<'_>) {
     if tx.feature_level() < PERMITS_LEVEL {
         return;
@@ -258,8 +271,9 @@ fn revocation_reason(tx: &Transaction<'_>, name: &ServiceName) -> Option<Reason>
     lost.filter(|_| !leaves_out(Mutant::LossRevokes)).map(|lost| reason!(permit_lost, lost))
 }
 
-/// A grant has stopped the old primary. If a restart is due there, its next start is that restart. No other
-/// instance restarts before it is back, because the cause of its end may be a setting that all share.
+/// After a change of primary, gives the permit to the old primary if its restart is pending,
+/// because its next start counts as that restart. No other instance restarts until it is back,
+/// because a setting that all instances share may have caused its failure.
 fn pass_to_old_primary(tx: &mut Transaction<'_>, name: &ServiceName) {
     let was = tx.old_rows().roles.get(name).and_then(|was| was.as_ref()?.holder.clone());
     let (Some(instance), Some(role)) = (was, tx.tables().roles().get(name)) else { return };
@@ -286,7 +300,8 @@ fn pass_to_old_primary(tx: &mut Transaction<'_>, name: &ServiceName) {
     tx.set_maintenance(name, Some(row));
 }
 
-/// A drill's fault needs a permit too. The leader has seen all standbys stream.
+/// Issues the permit for a drill's fault. The Raft leader has already verified that all standbys
+/// are streaming.
 pub(super) fn issue_for_drill(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

@@ -1,5 +1,8 @@
-//! What a failover leaves open: an old primary whose end nothing has proved, and commits that may be lost.
-//! No decision about a role reads these rows. They keep a problem open until the facts or an operator end it.
+//! Records the problems that remain after a failover: an old primary that was never proven to have
+//! stopped, and commits that may have been lost.
+//!
+//! These records keep a problem visible until new evidence or an operator resolves it. They never
+//! influence which instance becomes primary.
 
 use std::fmt;
 
@@ -19,39 +22,46 @@ use crate::state::recovery::history_of;
 use crate::state::version::{EVIDENCE_LEVEL, PROBLEMS_LEVEL};
 use crate::time::WallMs;
 
-/// Beyond this number the oldest loss is forgotten. The audit chain keeps each one.
+/// Maximum number of unresolved failovers recorded per service. At the limit, the oldest record
+/// that is only about data loss is dropped, or the oldest record of all if there is no such record.
+/// The audit chain still has every failover.
 const MAX_UNRESOLVED_FAILOVERS: usize = 16;
 
-/// The open part of one failover. At least one of `waived_by` and `loss` is there.
+/// The unresolved problems of one failover. At least one of `waived_by` and `loss` is set.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FailoverAftermath {
-    /// The failover.
+    /// Id of the failover operation.
     #[n(0)]
     pub operation: Revision,
-    /// Its old primary.
+    /// The primary that the failover replaced.
     #[n(1)]
     pub from: OldPrimary,
-    /// The time of its grant.
+    /// Wall-clock time of the log entry that chose the new primary.
     #[n(2)]
     pub at: WallMs,
-    /// The approver who has waived the proof of the old primary's end.
+    /// The approver who allowed the failover without proof that the old primary had stopped. `None`
+    /// if there was a proof, or if the stop has been confirmed since.
     #[n(3)]
     pub waived_by: Option<String>,
-    /// The bound of a loss that no operator has acknowledged.
+    /// Upper bound on the data that the failover may have lost. `None` if nothing was lost, or if
+    /// an operator has acknowledged the loss.
     #[n(4)]
     pub loss: Option<DataLoss>,
-    /// Where the old primary ran. `None` below [`EVIDENCE_LEVEL`].
+    /// Identity of the old primary's disk, which distinguishes the original host from a replacement
+    /// with the same name. `None` below feature level `EVIDENCE_LEVEL`.
     #[n(5)]
     pub disk: Option<OldPrimaryDisk>,
 }
 
-/// The name of an old primary. It is unknown if the log has no record of that primary (G1).
+/// The name of the primary that a failover replaced. The name can be unknown, for example if the
+/// coordinators were restored from a backup that has no record of that primary. See the missing
+/// former primary rule (G1).
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct OldPrimary(#[n(0)] Option<InstanceName>);
 
 impl OldPrimary {
-    /// The name, if it is known.
+    /// Returns the old primary's instance name, or `None` if the name is unknown.
     pub const fn name(&self) -> Option<&InstanceName> {
         self.0.as_ref()
     }
@@ -63,7 +73,7 @@ impl fmt::Display for OldPrimary {
     }
 }
 
-// The golden files of earlier releases have the plain name.
+// Prints the name without the wrapper types, to match the golden test files of earlier releases.
 impl fmt::Debug for OldPrimary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name() {
@@ -74,36 +84,42 @@ impl fmt::Debug for OldPrimary {
 }
 
 impl FailoverAftermath {
-    /// Whether the agent of `row` runs where the old primary ran. A new host or a copy of the volume reports
-    /// under the same name, and knows nothing about the original, which may still take writes.
+    /// Returns true if the instance in `row` is not quarantined and uses the old primary's disk, or
+    /// no disk was recorded. A replacement host or a copy of the volume reports under the same
+    /// name, but proves nothing about the original, which may still accept writes.
     pub fn is_on_old_primary_disk(&self, row: &InstanceRow) -> bool {
         row.quarantined.is_none()
             && self.disk.is_none_or(|disk| disk == OldPrimaryDisk::Known(row.disk))
     }
 }
 
-/// The parts of an [`Aftermath`] that end.
+/// Selects which problems of a `FailoverAftermath` to mark as resolved.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, Encode, Decode,
 )]
 pub struct ResolvedAftermath {
-    /// The old primary runs no more.
+    /// True if the old primary is now known to have stopped.
     #[n(0)]
     pub fence: bool,
-    /// The loss is known to an operator, or there was none.
+    /// True if an operator has acknowledged the data loss, or if it turned out that nothing was
+    /// lost.
     #[n(1)]
     pub loss: bool,
 }
 
 impl ReplicatedState {
-    /// The failovers of a service that have left something open, the oldest first.
+    /// Returns the service's failovers that still have unresolved problems, oldest first.
     pub fn unresolved_failovers(&self, service: &ServiceName) -> &[FailoverAftermath] {
         self.records().get(service).and_then(|row| row.aftermath.as_deref()).unwrap_or_default()
     }
 }
 
-/// After the grant of the operation `id`. `former_disk` is set if the fence had no holder (G1), because an
-/// instance with the old primary's name is then on a new host.
+/// Records the problems, if any, that operation `id` leaves behind once it has chosen a new
+/// primary.
+///
+/// `former_disk` is set if the Raft log had no current primary to fence, as in the missing former
+/// primary rule (G1). An instance with the old primary's name then runs on a new host, so its disk
+/// must not be recorded as the old primary's.
 pub(super) fn record_problems(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -133,7 +149,8 @@ pub(super) fn record_problems(
     tx.set_record(name, Some(record));
 }
 
-/// Ends these parts of one failover, or of all if `operation` is `None`.
+/// Marks the selected problems as resolved, for one failover or, if `operation` is `None`, for all
+/// failovers of the service.
 pub(in crate::state) fn resolve_problems(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

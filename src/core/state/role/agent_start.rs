@@ -1,17 +1,23 @@
-//! An agent comes up (protocol.md B as docs/adr/0010 corrects it): its boot counter, its disk and what
-//! it remembers are judged before anything of its instance starts, and its session is bound as the
-//! lease if its instance is the holder.
+//! Validates an agent's start before the agent may start its database server (docs/adr/0010).
 //!
-//! ```text
-//! presents            recorded       then
-//! boot n, new nonce   n              the next start: n + 1
-//! boot n or n-1, same nonce  n       the same start (its answer was lost, or a new session)
-//! boot 0, new disk, new data, in no uncovered set: a new life of the instance: 1
-//! anything else, or a pledge it does not know of: quarantine
-//! the same with data, under a fence that admits (B3b): in doubt, above both counters
-//! ```
-//! A quarantine is written down, so its answer is [`Reply::StartQuarantined`] and no rejection; a
-//! start of an instance that is quarantined already is a rejection.
+//! The agent presents its start counter (`boot`), a nonce that identifies this start, its disk id,
+//! and the newest directive that it remembers. A mismatch with the Raft log means that the disk may
+//! have been rolled back, so the start counter rule (B3) quarantines the instance. Otherwise a
+//! standby restored from an old disk image could vouch for commits that it no longer has. If the
+//! instance is the primary, a valid start may also bind the agent's session to the primary's lease.
+//!
+//! With a recorded counter of n:
+//!
+//! | The agent presents | Result |
+//! |---|---|
+//! | counter n and a new nonce | the next start; the counter becomes n + 1 |
+//! | counter n or n - 1 and the same nonce | a retry of the same start, after a lost reply or with a new session |
+//! | counter 0, a new disk and new data, and it is in no outstanding sync set | a fresh instance; the counter becomes 1 |
+//! | anything else, or it has forgotten a durable promise | quarantine |
+//! | the same, but with data and during last copy recovery (B3b) | admitted as untrusted; the counter moves above both values |
+//!
+//! A new quarantine changes the state, so its reply is `Reply::StartQuarantined` and not a
+//! rejection. A start of an instance that is already quarantined is rejected.
 
 use std::collections::BTreeSet;
 
@@ -34,20 +40,24 @@ use crate::state::session::{self, SessionCounters};
 use crate::state::version::LEASE_TAKEOVER_CHECK_LEVEL;
 use crate::state::{cutover, extras};
 
-/// What a start is, as far as the log can tell.
+/// Classification of an agent start, from comparing it with the instance's record in the Raft log.
 enum AgentStartKind {
-    /// Of an instance that the log knows nothing of, or that was cloned anew.
+    /// The instance has no record yet, or it starts over with a new disk and new data.
     New,
-    /// The start accepted last, or a new session of it.
+    /// A repeat of the last accepted start, possibly with a new session.
     Same,
-    /// The next one.
+    /// An ordinary restart, which follows the last accepted start.
     Next,
-    /// Of a disk that went back in time.
+    /// The disk may have been rolled back or replaced, so the instance must be quarantined for this
+    /// reason.
     Old(Reason),
-    /// The same, or of an instance in quarantine, while an operator asks for the last copy.
+    /// The instance is or would be quarantined, but is admitted because an operator is recovering
+    /// the last copy of the data.
     Admitted(Reason),
 }
 
+/// Validates and records an agent start. It may quarantine the instance, or bind the agent's
+/// session to the primary's lease.
 pub(super) fn accept_start(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -68,7 +78,8 @@ pub(super) fn accept_start(
         reject_delayed_start(row, start)?;
     }
     reject_duplicate_agent(tx, name, instance, known.as_ref(), start)?;
-    // An instance that was away during a swap has the old data, and must hear that it is to swap.
+    // An instance that was unreachable during the data swap of a restore or upgrade still has the
+    // old data. Skip the cluster check for it, so that it can be told to swap.
     if !tx.tables().cutovers().get(name).is_some_and(|row| row.is_swap_pending(instance)) {
         check_system_identifier(service.life, &role, instance, start)?;
     }
@@ -85,7 +96,8 @@ pub(super) fn accept_start(
         AgentStartKind::Old(why) => return Ok(quarantine(tx, name, instance, start, role, why)),
         AgentStartKind::New | AgentStartKind::Next => start.boot.saturating_add(1),
         AgentStartKind::Same => known.as_ref().map_or(0, |row| row.boot),
-        // The original of this disk must not fit the counter any more.
+        // Move the counter above both values, so that the original disk, if this is a copy, no
+        // longer matches.
         AgentStartKind::Admitted(_) => {
             start.boot.max(known.as_ref().map_or(0, |row| row.boot)).saturating_add(1)
         }
@@ -119,7 +131,8 @@ pub(super) fn accept_start(
     }
     let mine = role.lease.as_ref().filter(|lease| lease.session == start.session);
     let mark = mine.map_or(Revision(0), |lease| lease.lease_revision);
-    // Under a fence the lease gives no right, so the agent is not told of it.
+    // While a fence is open, the lease does not permit writes, so do not report the lease to the
+    // agent.
     let reported_lease_revision = if role.fence.is_some() { Revision(0) } else { mark };
     let revision = tx.revision;
     if old.as_deref() == Some(&role) {
@@ -131,8 +144,8 @@ pub(super) fn accept_start(
     }
     let bound = if is_bound { reason!(bound_as_lease) } else { Reason::NONE };
     let outcome = reason!(agent_started, start = boot, session = start.session, bound);
-    // A lease that is not this session stays: the old one must end first (E2), or proves by its end
-    // that the holder is out.
+    // Keep the old session if it still holds the lease. Under the agent takeover rule (E2) that
+    // lease must end first, and its expiry may be the proof that the primary is fenced.
     let keep = role.lease.as_ref().map(|lease| lease.session);
     if let Some(old) = &old {
         fencing_evidence::record_fencer_change(tx, &service.spec, old, instance, start);
@@ -148,7 +161,8 @@ pub(super) fn accept_start(
     Ok(Reply::StartAccepted { boot, lease_revision: reported_lease_revision, revision })
 }
 
-/// Only a new life ends a quarantine, or a fence that admits.
+/// Adjusts the classification of a start for quarantine. A quarantined instance is accepted only if
+/// it starts over with a new disk and new data, or during last copy recovery (B3b).
 fn apply_quarantine_rules(
     start_kind: AgentStartKind,
     role: &ServiceRole,
@@ -169,20 +183,23 @@ fn apply_quarantine_rules(
     }
 }
 
-/// Sessions are numbered by the log, so a start with an older session than the recorded one is one
-/// that was delayed on its way, not an old disk.
+/// Rejects a start that arrives out of order. The Raft log numbers sessions in increasing order, so
+/// a start with an older session is a delayed message and must not be mistaken for a rolled-back
+/// disk.
 fn reject_delayed_start(row: &InstanceRow, start: &AgentStart) -> Result<(), Rejection> {
     let late = start.session < row.session;
     let other = start.session == row.session && start.nonce != row.nonce;
-    // A quarantined row holds the start before; its retries come with sessions of their own.
+    // The record of a quarantined instance still describes an earlier start, and the agent's
+    // retries use their own sessions.
     if late || other && row.quarantined.is_none() {
         return Err(Rejection::NonceStale { session: start.session });
     }
     Ok(())
 }
 
-/// Two agents that speak for one instance: the one whose session is open is the instance, and the
-/// other, which comes from another disk, changes nothing. A new disk waits until that session ends.
+/// Rejects a start from a different disk while the instance's current agent still has an open
+/// session. Otherwise two hosts could answer for one instance. The rejection changes nothing, and
+/// the new host can retry once that session has ended.
 fn reject_duplicate_agent(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -199,7 +216,8 @@ fn reject_duplicate_agent(
     Err(Rejection::InUse { what: "instance".to_owned(), name: instance_path(name, instance), by })
 }
 
-/// The data of another cluster is no copy of this service's: it has no role here, and is left alone.
+/// Rejects a data directory whose system identifier differs from the primary's. Such data belongs
+/// to another database cluster, so it gets no role and is left untouched.
 fn check_system_identifier(
     life: ServiceLifecycle,
     role: &ServiceRole,
@@ -224,8 +242,9 @@ fn classify_start(
     start: &AgentStart,
 ) -> AgentStartKind {
     let Some(row) = role.instances.get(instance) else {
-        // Before the first grant in this incarnation there is nothing that an old disk could have
-        // forgotten: the first grant compares what all instances hold.
+        // Until a primary has been chosen in this cluster incarnation, an old disk cannot have
+        // forgotten any promise. The choice of the first primary compares the data of all instances
+        // anyway.
         if start.boot == 0 || life != ServiceLifecycle::Established {
             return AgentStartKind::New;
         }
@@ -258,9 +277,12 @@ fn classify_start(
     if same { AgentStartKind::Same } else { AgentStartKind::Next }
 }
 
-/// A new life of an instance: nothing is left of the old disk. What it acknowledged then is gone, so
-/// it may not be counted in any set that is not covered yet, unless an operator replaced its host, and
-/// it cannot be the holder.
+/// Returns true if the instance may start over as a fresh instance, with a new disk and without its
+/// old data.
+///
+/// The commits that the old disk acknowledged are gone. The instance must therefore not be the
+/// primary. Nor may it belong to a set of synchronous standbys that still matters, unless an
+/// operator has declared its old host lost.
 fn is_fresh_instance(
     role: &ServiceRole,
     instance: &InstanceName,
@@ -274,12 +296,15 @@ fn is_fresh_instance(
     start.boot == 0
         && start.disk != row.disk
         && new_data
-        // Its WAL is to be compared with that of the other last copies.
+        // During last copy recovery, an instance with data is admitted as untrusted instead, so
+        // that its WAL is compared with that of the other copies.
         && !(role.admits_quarantined() && start.data.is_some())
         && role.holder.as_ref() != Some(instance)
         && (!role.is_sync_member(instance) || replace_host::is_replacement_host(row, start))
 }
 
+/// Builds the instance's record for an accepted start. A fresh instance inherits nothing from the
+/// previous record.
 fn accepted_instance_row(
     role: &ServiceRole,
     instance: &InstanceName,
@@ -309,7 +334,8 @@ fn accepted_instance_row(
     }
 }
 
-/// The lease that this start makes, if it makes one: its session is to be the holder's right.
+/// Returns the lease that this agent start acquires or updates, or `None` if the primary's lease
+/// stays as it is. Only the primary's agent can acquire the lease, and only while no fence is open.
 fn lease_for_start(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -337,8 +363,10 @@ fn lease_for_start(
                 ..new
             })
         }
-        // Where a lapse proves something, a stranger takes over nothing that may still run (E2), and
-        // what has lapsed is out until it is granted anew.
+        // Where lease expiry can prove fencing, the agent takeover rule (E2) applies. An unrelated
+        // agent must not take over a lease under which PostgreSQL may still be running. A primary
+        // whose lease has expired needs a new grant, unless its fencer was allowed to outlive the
+        // lease.
         Some(lease)
             if role.can_expiry_prove_fencing(mode)
                 && !can_inherit_lease(tx, lease, start, same) =>
@@ -352,8 +380,11 @@ fn lease_for_start(
     }
 }
 
-/// Under a hold (K8) or a pause (E5), the expiry of a lease has stopped nothing. The same fencer continues
-/// with a new session, which must not expire before that fencer's deadline.
+/// Returns true if the primary may continue with a new session although its lease has expired.
+///
+/// In failsafe mode (witness fencing, K8) or during a maintenance pause (E5), the expiry did not
+/// stop PostgreSQL. The same fencer process must still be running. The new session's TTL must be at
+/// least the old one, so that it cannot expire before that fencer's deadline.
 fn can_resume_after_expiry(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -367,9 +398,12 @@ fn can_resume_after_expiry(
         && ttl_ms >= case.last_renewal().map(|last| last.ttl_ms)
 }
 
-/// Whether the lease is of the start whose session was `newest` so far. A stranger's start may come
-/// twice, because its answer was lost or for a new session. It is the same start as before then,
-/// and still a stranger to the lease.
+/// Returns true unless the lease belongs to a session other than `newest`, the instance's most
+/// recently recorded session.
+///
+/// An agent that was refused the lease may repeat its start, after a lost reply or with a new
+/// session. The repeat looks like the same start, but it must still not inherit the lease. This is
+/// checked from `LEASE_TAKEOVER_CHECK_LEVEL` on.
 fn last_start_owns_lease(
     tx: &Transaction<'_>,
     role: &ServiceRole,
@@ -380,12 +414,16 @@ fn last_start_owns_lease(
     !known || held.is_none() || held == newest || leaves_out(Mutant::StrangerWaits)
 }
 
-/// E2: whether this start goes on with the lease. Either it is the start that holds the lease. Or
-/// the same run of the fencer guards what runs: that fencer obeys only this start, so no other
-/// agent can act on the old session.
+/// Returns true if this agent start may inherit the existing lease, under the agent takeover rule
+/// (E2).
 ///
-/// Either way the deadline of the old session is in force until the new one raises it. So the new
-/// session must not lapse before that (docs/adr/0010, 3).
+/// Either the same start already holds the lease, or the same fencer process still guards
+/// PostgreSQL. That fencer obeys only the newest agent, so no other agent can act on the old
+/// session.
+///
+/// In both cases, the fencer keeps the old session's deadline until the new session extends it. The
+/// new session must not expire before that deadline, so its TTL must be at least as long
+/// (docs/adr/0010, point 3).
 fn can_inherit_lease(
     tx: &Transaction<'_>,
     lease: &RoleLease,
@@ -395,12 +433,14 @@ fn can_inherit_lease(
     let ttl = |id| tx.tables().sessions().get(id).map(|session| session.ttl_ms);
     let lasts = ttl(&start.session) >= ttl(&lease.session);
     let runs_on = start.run != Nonce(0) && start.run == lease.run;
-    // Below that level the ttl of a start's new session was not checked.
+    // Below `LEASE_TAKEOVER_CHECK_LEVEL`, the TTL was not checked when the same start opened a new
+    // session.
     let unasked = tx.tables().cluster().feature_level < LEASE_TAKEOVER_CHECK_LEVEL;
     same && (lasts || unasked) || runs_on && lasts
 }
 
-/// Tells a session of its grant, so that its renewals name it (C8).
+/// Notifies a session of the grant that its renewals must cite, under the grant confirmation rule
+/// (C8). The session's grant revision never decreases.
 pub(super) fn notify_session_of_grant(tx: &mut Transaction<'_>, id: SessionId, mark: Revision) {
     let Some(row) = tx.tables().sessions().get(&id) else { return };
     let marks = row.counters();
@@ -409,7 +449,8 @@ pub(super) fn notify_session_of_grant(tx: &mut Transaction<'_>, id: SessionId, m
     }
 }
 
-/// Keeps what is recorded of the last good start, so that only a new life ends the quarantine.
+/// Quarantines the instance and discards its fence acknowledgement. The record of its last valid
+/// start is kept, so that restarting from the same bad disk cannot end the quarantine.
 fn quarantine(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

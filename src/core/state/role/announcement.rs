@@ -1,21 +1,23 @@
-//! A switchover before its fence: announced by people, prepared by the primary.
+//! The phase of a switchover or failover in which it has been announced in the Raft log, but
+//! fencing of the primary has not begun.
 //!
-//! A fence ends the renewals of the primary. From there on its lease runs out, and its fencer ends
-//! what has not stopped by then. A shutdown has to write out all that is dirty first, which can
-//! take minutes.
+//! Once fencing begins, the primary's lease renewals are refused, and its fencer kills PostgreSQL
+//! when the lease expires. A clean shutdown must first write all dirty buffers, which can take
+//! minutes. A switchover is therefore announced first: the primary runs a checkpoint while it still
+//! serves clients, and the Raft leader starts fencing when the checkpoint is reported. Safety does
+//! not depend on that report. If it is wrong or early, the switchover is only slower.
 //!
-//! So the primary writes before the fence. From this entry on it knows that it is to checkpoint,
-//! and it serves meanwhile. When it reports the checkpoint, the leader opens the fence. No safety
-//! rests on that report: if it is false, or believed too early, the switchover is only slow.
+//! The announcement is replicated, so it survives a change of Raft leader. Aborting it costs
+//! nothing, because no instance has been told to change its role. A failover that starts in the
+//! meantime ends it.
 //!
-//! What is announced is a row of the log, so the next leader finds it. It can be given up at no
-//! cost, because no order was given. A failover that comes before its fence ends it.
+//! A failover to another region is announced in the same way and then waits for approval, under the
+//! cross-region approval rule (H3).
 //!
-//! A failover to another region is announced in the same way, and waits for people (H3).
-//!
-//! Where the policy says so, the routes are closed before the fence too, and routers get the time
-//! to leave ([`Phase::Drain`]). A pool that holds its clients' queries meanwhile turns a planned
-//! change into a delay. No new client is let in during that time, so this is not the default.
+//! If the policy requests it, the routes to the primary are also closed before fencing, and routers
+//! get time to disconnect (`RoleChangePhase::Drain`). With a connection pooler that queues queries
+//! meanwhile, clients see only a delay. This is not the default, because no new client is let in
+//! during that time.
 
 use super::row::{RoleOperation, ServiceRole};
 use super::{
@@ -34,7 +36,7 @@ use crate::state::journal::Transaction;
 use crate::state::version::REGIONS_LEVEL;
 use crate::state::{OperationKey, ReplicatedState};
 
-/// The switchover of this service that is announced and has no fence yet.
+/// Returns the id and record of the service's announced switchover, if fencing has not begun yet.
 pub fn announced_switchover<'s>(
     state: &'s ReplicatedState,
     name: &ServiceName,
@@ -45,12 +47,13 @@ pub fn announced_switchover<'s>(
     is_announced_switchover(row, role).then_some((id, row))
 }
 
-/// Whether `row`, the newest operation of `role`, is a switchover that has no fence yet.
+/// Returns true if `row`, the service's newest operation, is a switchover whose fencing has not
+/// begun.
 pub fn is_announced_switchover(row: &RoleOperation, role: &ServiceRole) -> bool {
     role.fence.is_none() && row.phase.is_before_fence() && row.kind.is_planned()
 }
 
-/// The number of the operation that has no fence yet, of either kind.
+/// Returns the id of the announced switchover or failover, if fencing has not begun yet.
 pub fn announced_operation_id(
     state: &ReplicatedState,
     name: &ServiceName,
@@ -61,7 +64,10 @@ pub fn announced_operation_id(
         .map(|(id, _)| id)
 }
 
-/// The command for a failover that a person asks for. One to another region is only announced (H3).
+/// Builds the command for a failover that an operator requested.
+///
+/// Normally the command starts fencing at once. A failover to another region is only announced,
+/// because the cross-region approval rule (H3) puts the approval before the fence.
 pub fn failover_command(
     state: &ReplicatedState,
     service: ServiceName,
@@ -86,7 +92,8 @@ pub fn failover_command(
     }
 }
 
-/// The failover of this service that is announced and has no fence yet (H3).
+/// Returns the id and record of the service's announced failover, if fencing has not begun yet.
+/// Such a failover may be waiting for approval.
 pub fn announced_failover<'s>(
     state: &'s ReplicatedState,
     name: &ServiceName,
@@ -97,12 +104,14 @@ pub fn announced_failover<'s>(
     row.is_announced_failover().then_some((id, row))
 }
 
-/// Whether the routes of `role` are closed until its fence, `row` being its newest operation.
+/// Returns true if `row`, the service's newest operation, is a switchover that has closed the
+/// routes to the primary and has not begun fencing.
 pub fn is_drained(row: &RoleOperation, role: &ServiceRole) -> bool {
     is_announced_switchover(row, role) && row.phase == RoleChangePhase::Drain
 }
 
-/// The operation that has no fence yet, of either kind.
+/// Returns the key and a copy of the announced switchover or failover, if fencing has not begun
+/// yet.
 fn announced_operation(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -113,6 +122,8 @@ fn announced_operation(
     (role.fence.is_none() && row.phase.is_before_fence()).then(|| (key, RoleOperation::clone(row)))
 }
 
+/// Announces a switchover or failover without fencing the primary. A switchover is rejected while
+/// another operation is announced.
 pub(in crate::state) fn announce(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -127,7 +138,7 @@ pub(in crate::state) fn announce(
         (true, None) => {
             reason!(switchover_announced, holder)
         }
-        // A failover ends whatever else was only announced.
+        // A failover supersedes any operation that has only been announced.
         (false, _) => {
             fence::require_not_paused(tx, &role)?;
             reason!(failover_announced, holder)
@@ -149,7 +160,8 @@ pub(in crate::state) fn announce(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// The same in the name of `by`, who has asked for it earlier.
+/// Announces a switchover or failover like `announce`, but records `by`, who requested it earlier,
+/// as the requester.
 pub(in crate::state) fn announce_on_behalf_of(
     tx: &mut Transaction<'_>,
     by: &str,
@@ -166,8 +178,9 @@ pub(in crate::state) fn announce_on_behalf_of(
     Ok(reply)
 }
 
-/// Takes the primary out of the routes, while it serves its open sessions. The leader then waits
-/// for routers, but what they do proves nothing.
+/// Closes the routes to the primary ahead of a switchover, while the primary keeps serving its open
+/// sessions. The Raft leader then waits for routers to disconnect, but no safety proof depends on
+/// them.
 pub(super) fn close_routes(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -201,7 +214,12 @@ fn in_progress_rejection(since: Revision, row: &RoleOperation) -> Rejection {
     rule_violation(RoleRule::FenceOpen, reason!(under_way_since, kind = row.kind.name(), since))
 }
 
-/// The announced operation that this fence is for. Any other failover begins an operation of its own.
+/// Returns the announced operation that a new fence of this `kind` continues, or `None` if the
+/// fence starts its own operation.
+///
+/// # Errors
+/// Rejects a switchover that differs from the announced operation, and a fence whose operation was
+/// announced for another primary.
 pub(super) fn operation_to_continue(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -218,7 +236,8 @@ pub(super) fn operation_to_continue(
     }
 }
 
-/// Whether the operation that is announced has this number.
+/// Returns true if `operation` is the id of the switchover or failover that is announced and not
+/// yet fencing.
 pub(super) fn is_announced(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -228,7 +247,8 @@ pub(super) fn is_announced(
     announced_operation(tx, name, role).is_some_and(|((_, id), _)| id == operation)
 }
 
-/// No instance was told anything that has to be taken back; routers are sent to the primary again.
+/// Aborts an announced operation before fencing begins. No instance has been told to change its
+/// role, so only the routes to the primary may need to be reopened.
 pub(super) fn abort_announced(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

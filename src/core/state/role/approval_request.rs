@@ -1,7 +1,13 @@
-//! What people are asked, and when a question stops counting (protocol.md H2, H3).
+//! Approval requests for failovers: what a request contains, how it is opened, and when it stops
+//! being valid.
 //!
-//! A question never changes after it was asked, so its number binds the plan: the candidate, the rules that
-//! a yes overrides, and the ceilings. Another plan is another question, and begins without answers.
+//! The plan in a request never changes, so the request's id identifies the candidate, the rules
+//! that an approval overrides, and the maximum data loss. A different plan needs a new request,
+//! which starts without votes. This is the approval scope rule (H2). Without it, approvers could
+//! accept a loss of 2 s, and Regent could then promote another standby that loses 40 s.
+//!
+//! Under the cross-region approval rule (H3), a lease renewal from the primary withdraws a request
+//! that was opened before fencing.
 
 use std::fmt;
 
@@ -30,42 +36,46 @@ use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::state::windows::find_freeze;
 use crate::time::WallMs;
 
-/// What the leader asks. `apply` computes the loss itself.
+/// The Raft leader's proposal to open an approval request. It omits the data loss, which the state
+/// machine computes when it applies the proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ApprovalProposal {
-    /// The instance that would be primary.
+    /// The instance that would be promoted.
     #[n(0)]
     pub candidate: InstanceName,
-    /// How far its WAL reaches; `None`: that is not known.
+    /// End of the candidate's WAL, or `None` if unknown.
     #[n(1)]
     pub holds: Option<Position>,
-    /// The rules that a yes overrides.
+    /// The rules that an approval of this request overrides.
     #[n(2)]
     pub overrides: Vec<OverridableRule>,
-    /// The question in one sentence.
+    /// The one-sentence question shown to approvers.
     #[n(3)]
     pub text: Reason,
-    /// The question that this one replaces, and why that is void.
+    /// The id of the request that this request replaces, and why the old request is no longer
+    /// valid.
     #[n(4)]
     pub replaces: Option<(Revision, Reason)>,
 }
 
-/// A rule that people can override. `primary_regions` and `data_regions` are not among them.
+/// A failover restriction that approvers can override. `primary_regions` and `data_regions` can
+/// never be overridden.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OverridableRule {
-    /// The candidate may lack more than the policy allows.
+    /// The failover may lose more data than the policy allows.
     #[n(0)]
     LossBound,
-    /// The candidate is further away than an automatic failover may go.
+    /// The candidate is outside `max_failover_scope`, which limits how far an automatic failover
+    /// may move the primary.
     #[n(1)]
     Scope,
-    /// The old primary may still run.
+    /// There is no proof that the old primary has stopped.
     #[n(2)]
     UnprovenFence,
-    /// A freeze holds automatic failovers back.
+    /// A freeze window blocks automatic failovers.
     #[n(3)]
     Freeze,
-    /// The policy asks before such a failover.
+    /// The policy's `ask_before_failover` setting requires an approval for this failover.
     #[n(4)]
     #[serde(skip)]
     Policy,
@@ -83,71 +93,78 @@ impl fmt::Display for OverridableRule {
     }
 }
 
-/// What one person says.
+/// One approver's response to an approval request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum VoteChoice {
-    /// Yes to the question as it was asked.
+    /// Approves the request as shown.
     #[n(0)]
     Yes,
-    /// Yes, and no proof of the old primary's end is waited for.
+    /// Approves the request, and also waives the proof that the old primary has stopped.
     #[n(1)]
     YesUnproven,
-    /// No. One no decides.
+    /// Denies the request. A single denial decides it.
     #[n(2)]
     No,
-    /// The person takes an own yes back.
+    /// Withdraws the approver's own earlier approval.
     #[n(3)]
     Withdraw,
 }
 
-/// One person's yes.
+/// One approver's vote in favour of an approval request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ApprovalVote {
-    /// The certificate.
+    /// The approver, as identified by their TLS certificate.
     #[n(0)]
     pub by: Principal,
-    /// Why.
+    /// The reason that the approver gave.
     #[n(1)]
     pub reason: Reason,
-    /// It also allows an unproven fence.
+    /// True if the approver also waived the proof that the old primary has stopped.
     #[n(2)]
     pub unproven_fence: bool,
 }
 
-/// What a question binds beside its candidate and its loss.
+/// The conditions of an approval request other than its candidate and maximum data loss, together
+/// with the votes cast so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ApprovalTerms {
-    /// The candidate must hold at least this.
+    /// The WAL position that the candidate must have reached for the approval to be valid. `None`
+    /// means no minimum.
     #[n(0)]
     pub least: Option<Position>,
-    /// The loss in milliseconds if the old primary ended when it was heard last. No rule rests on it.
+    /// Estimated data loss in milliseconds, assuming that the old primary stopped when it was last
+    /// heard from. It is only shown to approvers, and no safety rule depends on it.
     #[n(1)]
     pub likely_ms: Option<u64>,
-    /// The old primary ends by itself so many milliseconds after its last renewal; `None`: it may not.
+    /// Milliseconds after its last lease renewal by which the old primary stops on its own. `None`
+    /// means that it may keep running.
     #[n(2)]
     pub ends_after_ms: Option<u64>,
-    /// The policy allows this loss: without an answer, the failover goes on when the hold has ended.
+    /// True if the policy already allows this data loss. If nobody answers, the failover then
+    /// proceeds once the old primary's failsafe time limit has passed.
     #[n(3)]
     pub goes_on_alone: bool,
-    /// The rules that each yes overrides.
+    /// The rules that an approval of this request overrides.
     #[n(4)]
     pub overrides: Vec<OverridableRule>,
-    /// The policy's rules for answers, as they were when it was asked.
+    /// The policy's approval settings when the request was opened. If they change, the request
+    /// becomes invalid.
     #[n(5)]
     pub rules: ApprovalPolicy,
-    /// When it was asked.
+    /// Wall-clock time at which the request was opened.
     #[n(6)]
     pub asked_at: WallMs,
-    /// When it expires, on the wall clocks of the nodes; `None`: never.
+    /// When the request expires, by the coordinators' wall clocks. `None` means never.
     #[n(7)]
     pub expires_at: Option<WallMs>,
-    /// Each yes that counts.
+    /// The votes in favour that currently count.
     #[n(8)]
     pub votes: Vec<ApprovalVote>,
-    /// The question that this one replaces, and why that is void.
+    /// The id of the request that this request replaces, and why the old request is no longer
+    /// valid.
     #[n(9)]
     pub replaces: Option<(Revision, Reason)>,
-    /// Why it ended before its fence; empty: it did not.
+    /// Why the request was withdrawn before fencing began. Empty if it was not withdrawn.
     #[n(10)]
     pub withdrawn: Reason,
 }
@@ -159,6 +176,7 @@ impl ApprovalTerms {
         terms
     }
 
+    /// Sets the expiry to the policy's `expire_ms` after `now`, or to never if that setting is 0.
     pub(in crate::state) fn restart_expiry(&mut self, now: WallMs) {
         let ms = self.rules.expire_ms;
         self.expires_at = (ms > 0).then(|| WallMs(now.0.saturating_add(ms)));
@@ -166,17 +184,18 @@ impl ApprovalTerms {
 }
 
 impl Approval {
-    /// Whether enough people said yes.
+    /// Returns true if enough approvers have approved the request.
     pub fn is_granted(&self) -> bool {
         self.answer.as_ref().is_some_and(|answer| answer.granted)
     }
 
-    /// Whether a person said no.
+    /// Returns true if an approver has denied the request.
     pub fn is_denied(&self) -> bool {
         self.answer.as_ref().is_some_and(|answer| !answer.granted)
     }
 
-    /// Why no yes to it counts any more, whatever the candidate holds.
+    /// Returns why the request is no longer valid regardless of the candidate's data: it has
+    /// expired, or the policy's approval settings have changed. Returns `None` if neither applies.
     pub fn stale_reason(&self, rules: &ApprovalPolicy, now: WallMs) -> Option<Reason> {
         let terms = self.terms.as_ref()?;
         if terms.expires_at.is_some_and(|at| at <= now) && !leaves_out(Mutant::ApprovalExpires) {
@@ -185,7 +204,9 @@ impl Approval {
         (terms.rules != *rules).then_some(reason!(approval_rules_changed))
     }
 
-    /// The ceiling that this plan breaks. A value that was unknown to people may be anything.
+    /// Returns why this approval does not cover the promotion of `candidate` with the given WAL
+    /// position and data loss, or `None` if it does. A figure that was shown to approvers as
+    /// unknown sets no limit.
     pub fn violated_limit(
         &self,
         candidate: &InstanceName,
@@ -211,7 +232,7 @@ impl Approval {
     }
 }
 
-/// Refuses a person whom the policy does not name.
+/// Rejects a principal that the policy does not accept as an approver.
 pub(in crate::state) fn require_approver(
     rules: &ApprovalPolicy,
     by: &Principal,
@@ -226,6 +247,7 @@ pub(in crate::state) fn require_approver(
     })
 }
 
+/// Opens an approval request for an operation, or replaces the operation's current request.
 pub(super) fn open_request(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -249,7 +271,8 @@ pub(super) fn open_request(
     };
     let ApprovalProposal { candidate, holds: candidate_position, overrides, text, replaces } =
         question;
-    // A proposal that comes twice must not strike the answers to the first one.
+    // Keep the open request unless the proposal explicitly replaces it. Otherwise a duplicate
+    // proposal would discard the votes already cast.
     if let Some(open) =
         row.approval.as_ref().filter(|it| Some(it.id) != replaces.as_ref().map(|it| it.0))
     {
@@ -258,7 +281,8 @@ pub(super) fn open_request(
     check_promotable(&service.spec, &role, &candidate)
         .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
-    // Such a request waives no proof, so a policy that allows no loss has it too.
+    // A request that overrides only the failover scope or `ask_before_failover` waives no safety
+    // proof. It is therefore allowed even if the policy refuses all data loss.
     let is_plain = tx.feature_level() >= DISASTER_RECOVERY_LEVEL
         && !overrides.is_empty()
         && overrides
@@ -302,12 +326,17 @@ pub(super) fn open_request(
     Ok(Reply::Done { revision: id })
 }
 
-/// H3: a primary that renews its lease is there, so a question before the fence has lost its reason.
+/// Aborts an announced failover and withdraws its approval request, because a lease renewal shows
+/// that the primary is alive.
+///
+/// This is the cross-region approval rule (H3). Otherwise a late approval could fence a healthy
+/// primary after a network partition has healed.
 pub(super) fn withdraw_for_renewal(tx: &mut Transaction<'_>, name: &ServiceName) {
     let rows = tx.tables();
     let Some(role) = rows.roles().get(name) else { return };
     let row = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
-    // The agent of a dead server renews too, so the leader itself ends the request of a held-back failover.
+    // An agent keeps renewing while its server is dead or stalled. Requests for such failovers
+    // therefore survive renewals, and the Raft leader withdraws them itself.
     let is_asked = |row: &RoleOperation| {
         row.approval.as_ref().map_or(row.is_automatic(), |it| !it.outlasts_renewals())
     };

@@ -1,4 +1,8 @@
-//! What a cutover does to the role of its service (protocol.md R).
+//! Updates a service's role row during a cutover, which swaps the service's data for a restored or
+//! upgraded copy.
+//!
+//! A cutover closes the client routes, removes the primary of the old data, and then chooses a
+//! first primary on the new data. The rules are in section R of `docs/internals/protocol.md`.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +19,9 @@ fn cloned_role(tx: &Transaction<'_>, name: &ServiceName) -> Option<ServiceRole> 
     tx.tables().roles().get(name).map(|role| ServiceRole::clone(role))
 }
 
-/// D9: a failover during a restore must not begin the timeline of the restored copy. Both reach one archive.
+/// Reserves the timeline `number` for a restored copy, following the unique timeline rule (D9).
+/// Otherwise a failover during the restore could start a timeline with the same number, and both
+/// would write to the same WAL archive.
 pub(in crate::state) fn reserve_timeline(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -26,14 +32,16 @@ pub(in crate::state) fn reserve_timeline(
     }
 }
 
-/// Routers hold their clients back from here on.
+/// Closes the service's write route, so that routers make their clients wait during the cutover.
 pub(in crate::state) fn close_routes(tx: &mut Transaction<'_>, name: &ServiceName) {
     if let Some(role) = cloned_role(tx, name) {
         save_role(tx, name, ServiceRole { routes_open: false, ..role });
     }
 }
 
-/// The old data has no primary from here on, and no lease can start one. Returns the last holder.
+/// Removes the primary of the old data, and returns its name if there was one. Unfinished
+/// operations end, all instances are told to wait, and the lease is ended so that it cannot be used
+/// to start the old primary again.
 pub(in crate::state) fn remove_primary(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -75,7 +83,8 @@ pub(in crate::state) fn remove_primary(
     was.holder
 }
 
-/// The first grant on the new data. Only instances that have swapped can acknowledge.
+/// Makes `candidate` the first primary on the new data. The synchronous standbys are chosen from
+/// `swapped`, because only instances that have swapped in the new data can acknowledge commits.
 pub(in crate::state) fn grant(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -91,8 +100,11 @@ pub(in crate::state) fn grant(
     tx.audit("role.granted", name.as_str(), reason!(cutover, id), &outcome);
 }
 
-/// R4: kept standbys may lag, and one that has not swapped may be the only one with a commit. So a failover
-/// needs the receipts of all standbys until the first set on the kept data is covered.
+/// Makes a failover require a fence acknowledgement from every standby that could be synchronous,
+/// until the primary has replicated its data to its first set of synchronous standbys.
+///
+/// Standbys that keep their data through a cutover may lag, and a standby that has not swapped its
+/// data may be the only one that has some commit. See the final data swap rule (R4).
 pub(in crate::state) fn require_all_standbys(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     let Some(mut role) = cloned_role(tx, &spec.name) else { return };
     let (Some(holder), Some(first)) = (&role.holder, &role.set) else { return };

@@ -1,11 +1,15 @@
-//! A failover that a freeze or the policy holds back: it is announced, and approvers are asked
-//! (protocol.md H6, H9).
+//! Defers an automatic failover until it is approved. The failover is announced with an approval
+//! request, and the primary is not fenced in the meantime.
 //!
-//! A yes to this request must never widen the loss bound or skip a proof. It opens the fence, and leaves the
-//! operation. The failover then goes on as an automatic one, and asks again if a proof is missing.
+//! A freeze window or the policy `ask_before_failover` can cause such a request. Its approval only
+//! opens the fence, and is then removed from the operation. The failover continues as an automatic
+//! one, and requests another approval if a proof is missing. Otherwise an approver who meant to
+//! allow a harmless failover could unknowingly allow data loss. See the freeze window approval rule
+//! (H6) and the automatic failover approval rule (H9).
 //!
-//! The request about a primary that still runs (H11) also comes before the fence, but it is about the loss.
-//! Its approval therefore stays with the operation, and the grant uses it.
+//! The stalled primary rule (H11) also requests approval before the fence, but that request is
+//! about data loss. Its approval therefore stays with the operation, and counts when the new
+//! primary is chosen.
 
 use super::approval_request::{ApprovalTerms, OverridableRule};
 use super::grant_checks::FailoverEvidence;
@@ -24,44 +28,50 @@ use crate::state::journal::Transaction;
 use crate::state::windows::{ActiveFreeze, find_freeze};
 
 impl Approval {
-    /// Whether a yes lets a failover pass a freeze.
+    /// Returns true if approving this request lets a failover proceed during a freeze window.
     pub fn is_about_freeze(&self) -> bool {
         self.terms.as_ref().is_some_and(|terms| terms.overrides.contains(&OverridableRule::Freeze))
     }
 
-    /// Whether `ask_before_failover` has caused the request, before the fence.
+    /// Returns true if the policy `ask_before_failover` caused this request, before the primary was
+    /// fenced.
     pub fn is_required_by_policy(&self) -> bool {
         self.question.code() == Some("ask_before_failover")
     }
 
-    /// Whether a yes only lets the failover begin.
+    /// Returns true if approving this request only lets the failover begin. Such an approval does
+    /// not allow data loss, and does not replace a proof.
     pub fn only_starts_failover(&self) -> bool {
         self.is_about_freeze() || self.is_required_by_policy()
     }
 
-    /// Whether the request is about the loss of a failover from a primary that still runs (H11).
+    /// Returns true if this request asks to accept data loss by failing over from a primary that is
+    /// stalled but still running. See the stalled primary rule (H11).
     pub fn is_about_running_primary(&self) -> bool {
         self.question.code() == Some("ask_to_stop_primary")
     }
 
-    /// Whether only the leader withdraws the request. The agent of a stalled or dead server still renews its
+    /// Returns true if a lease renewal by the primary does not withdraw this request, so that only
+    /// the Raft leader can withdraw it. The agent of a stalled or dead server still renews its
     /// lease, so a renewal does not show that the primary has recovered.
     pub fn outlasts_renewals(&self) -> bool {
         self.only_starts_failover() || self.is_about_running_primary()
     }
 }
 
-/// The request that takes the place of a fence.
+/// The contents of an approval request that is created instead of fencing the primary.
 struct PreFenceRequest {
     candidate: InstanceName,
     kind: FenceKind,
     question: Reason,
     overrides: Vec<OverridableRule>,
+    /// The end of the candidate's WAL, if it is known.
     candidate_position: Option<Position>,
-    /// For the audit chain.
+    /// The text recorded in the audit chain.
     outcome: Reason,
 }
 
+/// Announces a failover that a freeze window blocks, and requests approval to run it anyway.
 pub(in crate::state) fn request_freeze_override(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -83,6 +93,8 @@ pub(in crate::state) fn request_freeze_override(
     })
 }
 
+/// Announces a failover, and requests the approval that the policy `ask_before_failover` requires.
+/// The same request also covers a freeze window, if one is active.
 pub(super) fn request_policy_approval(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -97,7 +109,8 @@ pub(super) fn request_policy_approval(
         let policy = reason!(policy_asks, when = service.spec.policy.failover_approval());
         let why =
             freeze.map_or(policy.clone(), |it| reason!(and_freeze, why = policy, freeze = it));
-        // A clipped question would lose its code.
+        // Shorten the parts so that the whole message fits. Truncating the whole message would drop
+        // its reason code, which identifies the kind of request.
         let [why, proof] = [why, proof].map(|it| truncate_reason(it, MAX_TEXT_BYTES / 3));
         Ok(PreFenceRequest {
             kind: FenceKind::Failover { verdict, to: Some(candidate.clone()) },
@@ -113,7 +126,9 @@ pub(super) fn request_policy_approval(
     })
 }
 
-/// H11. The primary can acknowledge more writes until it is stopped, so the request shows no bound.
+/// Requests approval for a failover that may lose data, from a primary that is stalled but still
+/// running. The request shows no bound on the loss, because the primary can acknowledge more writes
+/// until it is stopped. See the stalled primary rule (H11).
 pub(super) fn request_loss_approval(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -150,6 +165,8 @@ pub(super) fn request_loss_approval(
     })
 }
 
+/// Announces a failover without opening its fence, and attaches the approval request that `request`
+/// builds.
 fn announce_with_request(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -160,7 +177,8 @@ fn announce_with_request(
     require_coordinator(tx)?;
     let (service, role) = load_role(tx, name)?;
     let rows = tx.tables();
-    // A proposal that comes twice must not strike the answers to the first one.
+    // A duplicate proposal must not replace the existing request, because that would discard the
+    // votes already cast.
     let newest = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
     if newest.is_some_and(|row| {
         row.is_announced_failover()
@@ -172,7 +190,8 @@ fn announce_with_request(
     let PreFenceRequest { candidate, kind, question, overrides, candidate_position, outcome } =
         request(tx, verdict)?;
     let case = FailoverEvidence::from_tables(rows, name, &service.spec, &role, None);
-    // What this failover may lose without a further request.
+    // Compute how much data this failover may lose without a further approval request.
+    // `DataLoss::default()` means that there is no limit.
     let is_about_loss = overrides.contains(&OverridableRule::LossBound);
     let loss = match &case.policy.loss_bound {
         _ if is_about_loss => DataLoss::default(),

@@ -1,5 +1,10 @@
-//! The log's rules for other engines than PostgreSQL (protocol.md N): a program without data, and a database
-//! behind a driver, whose data may vanish with each restart.
+//! State machine rules for services that do not run PostgreSQL.
+//!
+//! There are two other engines. `EngineKind::Exec` runs a program that has no data.
+//! `EngineKind::Driver` runs a database through a driver, and that database may lose its data at
+//! every restart, so its replication position and history are tracked more strictly. This module
+//! also rejects settings and commands that an engine does not support. The rules are in section N
+//! of `docs/internals/protocol.md`.
 
 use super::grant_checks::FailoverEvidence;
 use super::row::{Fence, ServiceRole};
@@ -21,8 +26,9 @@ use crate::state::tables::Tables;
 use crate::state::version::ENGINES_LEVEL;
 
 impl ServiceRole {
-    /// The engine that the agents run. Earlier releases let PostgreSQL run under `engine = "exec"`, so only
-    /// agents that present no database system make a service one without data.
+    /// Returns the engine that the agents really run, which can differ from the declared engine.
+    /// Earlier releases allowed PostgreSQL under `engine = "exec"`, so a service counts as a
+    /// program without data only if none of its agents reports a database system identifier.
     pub fn engine(&self, spec: &ServiceSpec, level: u32) -> EngineKind {
         let has_none =
             || self.instances.values().all(|row| row.data.is_some_and(|it| it.system == 0));
@@ -38,7 +44,12 @@ impl FailoverEvidence<'_> {
         self.role.engine(self.spec, self.level)
     }
 
-    /// Why no loss bound excuses the candidate: it is empty (N8), or a switchover would lose writes (N12).
+    /// Returns the reason why promoting `candidate` needs an approval whatever the loss bound
+    /// allows, or `None` if there is no such reason.
+    ///
+    /// This applies only to driver-managed databases. An empty candidate would wipe the other
+    /// servers, see the empty candidate rule (N8). A switchover must not lose writes, see the
+    /// lossless switchover rule (N12).
     pub(crate) fn forced_approval_reason(
         &self,
         fence: &Fence,
@@ -57,7 +68,9 @@ impl FailoverEvidence<'_> {
     }
 }
 
-/// N3: records the position for which `candidate` gets this entry's grant.
+/// Records the replication position that a driver-managed `candidate` has when it is chosen as
+/// primary. Under the promotion position check (N3), it is promoted only if it still has that
+/// position. Otherwise it could restart empty, be promoted, and wipe the other servers.
 pub(super) fn record_grant_position(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -76,7 +89,9 @@ pub(super) fn record_grant_position(
     extras::update(tx, name, |row| row.lineage.get_or_insert_default().record_branch(branch));
 }
 
-/// N6: an epoch has one history, and a history one epoch.
+/// Records the name of the replication history that a driver-managed primary began at its
+/// promotion. Under the new replication history rule (N6), epochs and histories map one to one.
+/// Otherwise two diverged servers could report the same history and offset for different data.
 pub(super) fn record_history(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -113,7 +128,8 @@ fn unsupported_by_engine(engine: EngineKind, field: &str, fix: Reason) -> Reject
     Rejection::Invalid { field: field.to_owned(), problem, fix }
 }
 
-/// Refuses a declaration that the service's engine cannot keep, and another engine for running agents.
+/// Rejects a service declaration that uses a PostgreSQL-only setting with another engine, or that
+/// changes the engine of a service whose agents have already started.
 pub(in crate::state) fn check_declaration(
     rows: &Tables,
     spec: &ServiceSpec,
@@ -136,7 +152,8 @@ pub(in crate::state) fn check_declaration(
     used.map_or(Ok(()), |(key, _)| Err(unsupported_by_engine(engine, key, reason!(fix_remove_key))))
 }
 
-/// Refuses a command that the service's engine cannot carry out.
+/// Rejects a command that the service's engine does not support, such as a restore of a database
+/// other than PostgreSQL.
 pub(in crate::state) fn check_command(
     rows: &Tables,
     command: &StateCommand,

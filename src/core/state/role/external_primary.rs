@@ -1,7 +1,10 @@
-//! A service that follows an outside primary, and its takeover (protocol.md O).
+//! State transitions for a service that replicates from an external primary (the source), which
+//! Regent does not manage, and for the takeover that promotes one of the service's own standbys.
 //!
-//! Regent has no fence at the source. So only an approval stands for the proof OUT, and no path around it
-//! may grant the role: neither the first grant, nor a change of the declaration.
+//! Regent cannot fence the source. Under the external takeover approval rule (O2), only an approval
+//! can therefore establish that the source has stopped. Neither the ordinary choice of a first
+//! primary nor a changed declaration may promote a standby, because the source could still be
+//! accepting writes.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -28,7 +31,8 @@ use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
 use crate::time::WallMs;
 
-/// A yes is not kept for another day's takeover.
+/// Maximum lifetime of a new takeover approval request: one day. An old approval says nothing about
+/// whether the source is stopped today.
 const MAX_APPROVAL_LIFETIME_MS: u64 = 86_400_000;
 
 fn update_external_primary(
@@ -39,7 +43,12 @@ fn update_external_primary(
     extras::update(tx, name, |row| row.outside.as_deref_mut().map_or((), edit));
 }
 
-/// O2: a declaration neither ends the following, nor begins it beside a primary.
+/// Checks that a new declaration changes `policy.follow` only when that is safe, as the external
+/// takeover approval rule (O2) requires.
+///
+/// A service that has already had its own primary cannot start to follow an external one. A service
+/// that follows an external primary and has a copy of its data cannot stop following, because a
+/// standby would then be promoted without an approval.
 pub(in crate::state) fn check_follow_change(
     rows: &Tables,
     spec: &ServiceSpec,
@@ -62,7 +71,10 @@ pub(in crate::state) fn check_follow_change(
     Err(invalid("policy.follow", problem, fix))
 }
 
-/// Follows a changed declaration. An approval is for the hosts that it has named.
+/// Updates the external primary's record when a new declaration changes the followed hosts.
+///
+/// An approval covers only the hosts that its request listed, so a change of hosts discards the
+/// request and refuses any takeover in progress.
 pub(in crate::state) fn apply_declaration(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     let (name, rows) = (&spec.name, tx.tables());
     let was = rows.services().get(name).and_then(|row| row.spec.policy.follow.as_ref());
@@ -85,6 +97,7 @@ pub(in crate::state) fn apply_declaration(tx: &mut Transaction<'_>, spec: &Servi
     });
 }
 
+/// Applies one step of a takeover from the external primary.
 pub(super) fn apply_takeover_step(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -115,7 +128,9 @@ pub(super) fn apply_takeover_step(
     }
 }
 
-/// The request for a takeover without a loss, or for this end of the source.
+/// Creates and audits an approval request for a takeover. The request shows a possible data loss if
+/// `end` is given and does not prove that the candidate has every commit of the source. Otherwise
+/// it allows only a lossless takeover.
 fn new_approval_request(
     tx: &mut Transaction<'_>,
     spec: &ServiceSpec,
@@ -158,6 +173,8 @@ fn describe_loss(end: &SourceFinalState) -> Reason {
     reason!(takeover_may_lose, candidate, at, facts)
 }
 
+/// Opens an approval request for a takeover, unless a valid one exists. If `begins` is true, also
+/// starts the takeover.
 fn request_takeover(
     tx: &mut Transaction<'_>,
     spec: &ServiceSpec,
@@ -180,7 +197,9 @@ fn request_takeover(
         row.request = Some(ExternalTakeoverRequest { by, reason: reason.clone(), approval });
     }
     if begins {
-        // O3: each command asks for new probes.
+        // The external primary probe rule (O3): agents must probe the source again after each
+        // takeover command, because an older probe could have missed a source that now accepts
+        // writes.
         row.begun = Some(revision);
         tx.audit("takeover.begun", name.as_str(), &reason, reason!(source_is_probed));
     }
@@ -188,6 +207,8 @@ fn request_takeover(
     Ok(Reply::Done { revision })
 }
 
+/// Promotes the candidate if a granted approval covers the source's final state, `end`. If the
+/// current request does not cover that state, replaces the request.
 fn conclude_takeover(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -232,7 +253,8 @@ fn conclude_takeover(
     let outcome =
         if end.is_lossless() { reason!(takeover_lost_nothing) } else { describe_loss(&end) };
     crate::state::maintenance::abort_at_takeover(tx, name)?;
-    // D9: the new timeline is none that the source has used.
+    // The unique timeline rule (D9): the new primary must not reuse a timeline number that the
+    // source has used.
     role.timeline = role.timeline.max(end.tip.timeline).max(end.holds.timeline);
     let (epoch, by) = (tx.epoch(), by.unwrap_or_default());
     first_grant::install_first_primary(tx, &service, role, candidate.clone(), fit);
@@ -241,7 +263,8 @@ fn conclude_takeover(
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 
-/// The request of a service that follows, if it has this id.
+/// Returns true if the service follows an external primary and its takeover approval request has
+/// this id.
 pub(in crate::state) fn has_approval_request(
     rows: &Tables,
     name: &ServiceName,
@@ -252,6 +275,8 @@ pub(in crate::state) fn has_approval_request(
         .is_some_and(|it| it.approval.id == id)
 }
 
+/// Records an approver's vote on the takeover's approval request. A denial also ends the takeover
+/// in progress.
 pub(in crate::state) fn vote_on_takeover(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

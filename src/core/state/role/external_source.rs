@@ -1,4 +1,6 @@
-//! The row of a service that follows an outside primary. `outside` changes it.
+//! The replicated record of a service that follows an external primary (one that Regent does not
+//! manage), including the approval request for taking over from it. The `external_primary` module
+//! contains the commands that change this record.
 
 use minicbor::{Decode, Encode};
 
@@ -9,42 +11,43 @@ use crate::role::outside::{ExternalSourceDirective, SourceFinalState};
 use crate::spec::ApprovalPolicy;
 use crate::time::WallMs;
 
-/// The row of a service that follows an outside primary, or has done so.
+/// The takeover state of a service that replicates from an external primary, or did so in the past.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ExternalPrimaryState {
-    /// See [`OutsideOrder::tag`].
+    /// The identifier that the takeover writes into the database, to tell this service's epochs
+    /// from those of another cluster. See `ExternalSourceDirective::tag`.
     #[n(0)]
     pub tag: u64,
-    /// The newest approval request.
+    /// The newest approval request for a takeover.
     #[n(1)]
     pub request: Option<ExternalTakeoverRequest>,
-    /// The takeover that is under way.
+    /// Id of the takeover in progress, which is the revision that started it.
     #[n(2)]
     pub begun: Option<Revision>,
-    /// The newest takeover that was refused or denied, and why.
+    /// Id of the newest takeover that was refused or denied, and the reason.
     #[n(3)]
     pub refused: Option<(Revision, Reason)>,
-    /// The role was granted.
+    /// True once the takeover has made one of the service's own instances the primary.
     #[n(4)]
     pub is_taken: bool,
 }
 
-/// The approval request of a takeover.
+/// An operator's request to take over from an external primary, with the approval that it needs.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ExternalTakeoverRequest {
-    /// The operator who asked for the takeover.
+    /// The operator who requested the takeover.
     #[n(0)]
     pub by: String,
-    /// Why.
+    /// The reason that the operator gave.
     #[n(1)]
     pub reason: Reason,
-    /// The question and its votes.
+    /// The approval request and its votes.
     #[n(2)]
     pub approval: Approval,
 }
 
 impl ExternalPrimaryState {
-    /// Its part of an instruction.
+    /// Returns the part of this state that is sent to the service's agents.
     pub fn agent_instruction(&self) -> ExternalSourceDirective {
         ExternalSourceDirective {
             tag: self.tag,
@@ -53,7 +56,12 @@ impl ExternalPrimaryState {
         }
     }
 
-    /// The request that still counts, and whose yes would allow this end (O4).
+    /// Returns the current approval request if it is neither denied nor stale, and if approving it
+    /// would allow a takeover with the source's final state, `end`.
+    ///
+    /// Under the clean source shutdown rule (O4), a request that showed no loss covers only a
+    /// candidate that has every commit of the source. A request that showed a loss also covers a
+    /// candidate with at least the WAL that was shown. If `end` is `None`, the WAL is not checked.
     pub fn valid_request_for(
         &self,
         end: Option<&SourceFinalState>,
@@ -69,7 +77,8 @@ impl ExternalPrimaryState {
         (allows && !asked.is_denied() && asked.stale_reason(rules, now).is_none()).then_some(asked)
     }
 
-    /// A request that shows a loss belongs to one end of the source.
+    /// Discards the approval request if it shows a data loss, because that figure applied only to
+    /// the source's state during one takeover attempt.
     pub(super) fn discard_lossy_request(&mut self) {
         self.request.take_if(|it| it.approval.terms.as_ref().is_some_and(|it| it.least.is_some()));
     }

@@ -1,8 +1,13 @@
-//! Role changes begin, go on and are given up (protocol.md D): `OpenFence`, `Cut`, takeover, fetch,
-//! `CloseFence`.
+//! Opens, advances and aborts the fence with which every failover and switchover removes the old
+//! primary.
 //!
-//! From `OpenFence` on the holder's lease is not extended (see `session::renew`) and its sets do not
-//! change, until a grant or `CloseFence`.
+//! While a fence is open, the old primary cannot renew its lease or change its set of synchronous
+//! standbys. In a failover, the primary is told to stop and the standbys are told to detach at
+//! once. In a switchover, the primary first shuts down cleanly, and the standbys detach only
+//! afterwards, so that they receive all of its WAL.
+//!
+//! A service has at most one open fence. The fence ends when a new primary is granted its role, or
+//! when `CloseFence` aborts it. The rules are in section D of `docs/internals/protocol.md`.
 
 use super::grant_checks::{FailoverEvidence, check_promotable};
 use super::row::{Fence, RoleOperation, ServiceRole};
@@ -23,6 +28,8 @@ use crate::state::describe::{check_reason_length, check_text_length};
 use crate::state::journal::Transaction;
 use crate::state::version::REGIONS_LEVEL;
 
+/// Starts to fence the primary of epoch `seen` for a failover or switchover, and closes the write
+/// route. The revision of this log entry becomes the id of the fence.
 pub(in crate::state) fn open(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -33,13 +40,16 @@ pub(in crate::state) fn open(
     check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role, holder) = load_with_primary(tx, name, seen)?;
     let planned = kind.is_planned();
-    // An announced switchover goes on under its number, whether people or a node propose its fence.
+    // If the role change was announced earlier, it keeps that operation id, whether an operator or
+    // a coordinator proposes the fence.
     let prepared = announcement::operation_to_continue(tx, name, &role, &kind)?;
     if prepared.is_none() {
         require_not_paused(tx, &role)?;
     }
     check_kind(&service.spec, &role, &kind)?;
-    // S8: not even where its promotion was verified while this was on its way.
+    // Under the route freshness rule (S8), a switchover that waits for routers may fence only after
+    // the write route is closed. This is checked here because a verified promotion can reopen the
+    // route while this command is in flight.
     let awaits = service.spec.policy.await_routers.percent > 0;
     if planned && awaits && role.routes_open && !leaves_out(Mutant::RoutesFirst) {
         let why = reason!(routers_leave_first);
@@ -77,7 +87,8 @@ pub(in crate::state) fn open(
     Ok(Reply::Done { revision: fence })
 }
 
-/// The row of a role change that begins; its first phase is yet to be entered.
+/// Builds the operation row for a new failover or switchover. Its phase history is empty, so the
+/// caller must enter the first phase.
 pub(super) fn new_operation(
     tx: &Transaction<'_>,
     kind: FenceKind,
@@ -100,7 +111,8 @@ pub(super) fn new_operation(
     }
 }
 
-/// E5: what the cluster begins by itself waits for the end of a pause; people may.
+/// Rejects an automatic role change while the service is paused for maintenance. Operators can
+/// still request one. See the maintenance pause rule (E5).
 pub(super) fn require_not_paused(
     tx: &Transaction<'_>,
     role: &ServiceRole,
@@ -114,6 +126,8 @@ pub(super) fn require_not_paused(
     }
 }
 
+/// Validates a requested failover or switchover. If the request specifies a target, that instance
+/// must be eligible and must not be the primary already.
 pub(super) fn check_kind(
     spec: &ServiceSpec,
     role: &ServiceRole,
@@ -132,7 +146,8 @@ pub(super) fn check_kind(
     check_promotable(spec, role, to).map_err(|why| rule_violation(RoleRule::NotFree, why))
 }
 
-/// An operation whose primary is to be changed again is over.
+/// Returns the service's previous operation moved to a final phase, because a new role change
+/// supersedes it. Returns `None` if there is no unfinished operation.
 pub(super) fn finish_previous_operation(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -143,7 +158,7 @@ pub(super) fn finish_previous_operation(
     if row.phase.is_finished() {
         return None;
     }
-    // An operation that was only announced has changed no role.
+    // An operation that never opened its fence has changed nothing, so it counts as aborted.
     let end =
         if row.phase.is_before_fence() { RoleChangePhase::GivenUp } else { RoleChangePhase::Done };
     enter_phase(tx, &mut row, end);
@@ -158,7 +173,9 @@ pub(super) fn prune_operations(tx: &mut Transaction<'_>, name: &ServiceName) {
     }
 }
 
-/// In lease mode too: standbys give receipts there as recruits.
+/// Tells the primary to stop and all other instances to detach from it. Standbys detach in lease
+/// mode too, because their fence acknowledgements report the final WAL positions by which the
+/// candidate is chosen.
 fn fence_all(role: &mut ServiceRole, holder: &InstanceName, fence: Revision) {
     let revision = fence;
     role.set_desired_role(holder, DesiredRole::Stop { fence }, revision);
@@ -176,12 +193,15 @@ fn detach_standbys(
     }
 }
 
-/// The proof of the holder that it stopped, if it gave one.
+/// Returns what the old primary has stated in its acknowledgement of the open fence, such as that
+/// it stopped. Returns `None` if it has sent no acknowledgement.
 fn primary_stop_proof(role: &ServiceRole) -> Option<FenceAckKind> {
     let receipts = &role.fence.as_ref()?.receipts;
     receipts.get(role.holder.as_ref()?).map(|receipt| receipt.proof)
 }
 
+/// Tells the standbys of a switchover to detach. The command is rejected until the old primary has
+/// reported a clean shutdown, because the standbys could otherwise miss its last WAL.
 pub(super) fn detach_after_shutdown(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -209,8 +229,8 @@ pub(super) fn detach_after_shutdown(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// The standbys of a switchover detach from this entry on: what they can need of the old primary is
-/// written.
+/// Tells the standbys of a switchover to detach, without further checks. The caller must know that
+/// the old primary has written all the WAL that they could need.
 pub(super) fn begin_detach(role: &mut ServiceRole, holder: &InstanceName, revision: Revision) {
     let Some(open) = &mut role.fence else { return };
     open.uncut = false;
@@ -218,7 +238,9 @@ pub(super) fn begin_detach(role: &mut ServiceRole, holder: &InstanceName, revisi
     detach_standbys(role, holder, fence, revision);
 }
 
-/// The Resign stays valid under the new fence, all other receipts are void (D).
+/// Turns the open switchover into a failover with a new fence id. The old primary's report of a
+/// clean shutdown stays valid. All other fence acknowledgements are discarded, and must be sent
+/// again for the new fence.
 pub(super) fn convert_to_failover(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -236,10 +258,11 @@ pub(super) fn convert_to_failover(
     }
     require_not_paused(tx, &role)?;
     let key = (name.clone(), open.operation);
-    // A question about the switchover is none about the failover.
+    // An approval request for the switchover does not apply to the failover.
     let mut row = operation_with_phase(tx, &key, RoleChangePhase::Fence)?;
     row.approval = None;
-    // H1: the person who turns it into a failover is its requester from now on.
+    // The operator who turns the switchover into a failover becomes its requester. With
+    // `two_person`, the distinct approvers rule (H1) then keeps that operator from approving it.
     if tx.feature_level() >= REGIONS_LEVEL && tx.principal.role != AccessRole::Node {
         row.by = tx.principal.to_string();
     }
@@ -253,8 +276,9 @@ pub(super) fn convert_to_failover(
         open.taken_over = Some(planned);
         open.fence = fence;
         open.uncut = false;
-        // A takeover by people keeps the wished candidate. One by a node drops it: the cluster by
-        // itself waits for no particular candidate.
+        // If an operator asked for the failover, the switchover's target stays the requested
+        // candidate. An automatic failover drops the target, so that it does not wait for one
+        // particular instance.
         let to = open
             .kind
             .requested_candidate()
@@ -269,7 +293,9 @@ pub(super) fn convert_to_failover(
     Ok(Reply::Done { revision: fence })
 }
 
-/// D, fetch: a step of the same fence; the pledge to it stands.
+/// Tells the standby `to` to fetch the WAL that it lacks from the standby `from`. Both must have
+/// detached and reported their final WAL positions. The fetch is part of the open fence, so `to`
+/// stays bound by its promise not to reconnect to the old primary.
 pub(super) fn fetch(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -302,8 +328,12 @@ pub(super) fn fetch(
     Ok(Reply::Done { revision })
 }
 
-/// Gives a role change up before its grant. Once the holder has stopped, the way back is a grant to
-/// it: it reported that it stopped and waits.
+/// Aborts a failover or switchover that has not chosen a new primary yet, and lets the old primary
+/// continue.
+///
+/// The abort is rejected once the old primary has reported that it stopped, or if its lease has
+/// expired and that expiry can count as a fencing proof. The old primary can then return only
+/// through a new grant of the primary role.
 pub(super) fn close(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -316,7 +346,8 @@ pub(super) fn close(
         return announcement::abort_announced(tx, name, role, reason);
     }
     let open = require_open_fence(&role, fence)?;
-    // Without a holder, the abort gives no primary its role back.
+    // In an active-active pair, a primary that approvers have given up for lost must not resume. If
+    // the service has no current primary, the abort resumes nothing, so the check is skipped.
     if role.holder.is_some() {
         crate::state::pair::check_fence_closable(tx.tables(), name)?;
     }
@@ -324,7 +355,8 @@ pub(super) fn close(
         let why = reason!(primary_has_ended, proof);
         return Err(rule_violation(RoleRule::TooLate, why));
     }
-    // A holder that stays in quarantine, or returns to it, is given nothing back.
+    // A primary that is quarantined, or that the abort quarantines again, does not resume its role.
+    // Its expired lease is therefore no reason to reject the abort.
     let is_suspect = |holder: &InstanceName| {
         let row = role.instances.get(holder);
         role.is_provisionally_admitted(holder)
@@ -356,7 +388,8 @@ pub(super) fn close(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// A fence without a holder is aborted (G1), so the service waits for its first grant again.
+/// Tells all instances to wait for a first primary to be chosen. This follows the abort of a fence
+/// that had no current primary, as opened under the missing former primary rule (G1).
 fn await_first_grant(role: &mut ServiceRole, revision: Revision) {
     role.uncovered_sets.clear();
     for instance in Vec::from_iter(role.instances.keys().cloned()) {
@@ -364,7 +397,8 @@ fn await_first_grant(role: &mut ServiceRole, revision: Revision) {
     }
 }
 
-/// The holder leads, the others follow it.
+/// Tells the primary to serve writes, and all other instances to replicate from it. Does nothing if
+/// the service has no primary.
 pub(super) fn assign_roles(role: &mut ServiceRole, revision: Revision) {
     let Some(holder) = role.holder.clone() else { return };
     let set = role.desired_sync_set(revision);

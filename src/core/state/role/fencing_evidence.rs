@@ -1,7 +1,12 @@
-//! Two proofs of a primary's end that need no word from its region: the lapse of its hold (protocol.md K6),
-//! and a hook that has switched its host off (D14).
+//! Proves that an old primary has stopped when nothing in its region can be reached.
 //!
-//! Each counts for one fence only. After a fence that was given up the primary can renew, and start again.
+//! There are two such proofs. Under the failsafe expiry rule (K6), the primary's failsafe time
+//! limit has passed, so its fencer has killed it. Under the verified fence hook rule (D14), an
+//! external hook has confirmed that the host is powered off.
+//!
+//! Each proof is valid only for the fence under which it was recorded, because after an aborted
+//! fence the primary can renew its lease and start again. This module also defines the row that
+//! stores these proofs and related evidence.
 
 use std::collections::BTreeSet;
 
@@ -27,80 +32,95 @@ use crate::state::describe::truncate_text;
 use crate::state::journal::Transaction;
 use crate::state::version::REGIONS_LEVEL;
 
-/// What is known of the end of one service's primary, beside receipts.
+/// Evidence about whether a service's primary has stopped, other than the fence acknowledgements of
+/// instances.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FencingEvidenceRow {
-    /// The fencers that guarded the primary before its present one.
+    /// Summary of the fencer processes that supervised the primary before its current fencer.
     #[n(0)]
     pub earlier: Option<EarlierFencerRuns>,
-    /// The fence under which the hold lapsed, and the end of that hold on the primary's clock.
+    /// The id of the fence under which the primary's failsafe time limit expired, and the time of
+    /// that expiry on the primary's clock.
     #[n(1)]
     pub lapsed: Option<(Revision, HolderInstant)>,
-    /// The newest call of the fence hook.
+    /// The most recent call of the fence hook.
     #[n(2)]
     pub call: Option<FenceHookCall>,
-    /// The fence under which the leader has waited for a ttl after the last flush of a witness (K8).
+    /// The id of the fence under which the Raft leader has waited a full lease TTL after a witness
+    /// standby last flushed WAL. Under the witness fencing rule (K8), that wait ends the primary's
+    /// failsafe mode.
     #[n(3)]
     #[serde(skip)]
     pub witnessed: Option<Revision>,
-    /// The primary from before a restore of the coordinators, until the next grant (G1).
+    /// The primary from before a restore of the coordinators. The record is kept until a new
+    /// primary is chosen. See the missing former primary rule (G1).
     #[n(4)]
     #[serde(skip)]
     pub former: Option<Box<FormerPrimary>>,
-    /// A fence without a holder, and the standbys after whose receipts the leader has waited (G2).
+    /// Set once the post-restore fencing wait (G2) has finished. It contains the id of the fence,
+    /// and the standbys that had detached before the wait began.
     #[n(5)]
     #[serde(skip)]
     pub outwaited: Option<(Revision, BTreeSet<InstanceName>)>,
-    /// The epochs of the fences without a holder, until the next grant. No instance has led them.
+    /// Epochs that were created only to fence a missing former primary, so that no instance was
+    /// ever primary in them. They are kept until a new primary is chosen.
     #[n(6)]
     #[serde(skip)]
     pub unused_epochs: Option<BTreeSet<Epoch>>,
-    /// The entry since which commits are known to skip the sync set.
+    /// The revision since which some commits are known not to wait for the synchronous standbys,
+    /// for example because of `synchronous_commit = off`. `None` if no such commits are known.
     #[n(7)]
     #[serde(skip)]
     pub unprotected_since: Option<Revision>,
-    /// The run of the fencer under which a lease last ended during a pause (E5).
+    /// Id of the fencer process whose lease most recently ended while the service was paused. Under
+    /// the maintenance pause rule (E5), only that fencer may continue in the same epoch.
     #[n(8)]
     #[serde(skip)]
     pub paused_fencer: Option<Nonce>,
 }
 
-/// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.
+/// Summarizes the primary's earlier fencer processes that the Raft log never saw exit. One of them
+/// may still be running a primary, if the host was copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct EarlierFencerRuns {
-    /// Their epoch.
+    /// The epoch in which these fencers supervised the primary.
     #[n(0)]
     pub epoch: Epoch,
-    /// Their longest hold limit in milliseconds; `None`: one of them had none.
+    /// The longest failsafe time limit of these fencers, in milliseconds. `None` if one of them had
+    /// no known limit, so that waiting cannot prove that it has stopped.
     #[n(1)]
     pub limit_ms: Option<u64>,
 }
 
-/// One call of the fence hook.
+/// One call of the fence hook, the external action that powers off the old primary's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FenceHookCall {
-    /// The revision that began it.
+    /// Revision of the log entry that started the call.
     #[n(0)]
     pub id: Revision,
-    /// The fence that it is for.
+    /// Id of the fence for which the hook was called. The result proves nothing for any other
+    /// fence.
     #[n(1)]
     pub fence: Revision,
-    /// The instance whose host is switched off.
+    /// The instance whose host the hook powers off.
     #[n(2)]
     pub instance: InstanceName,
-    /// After this time the node ends the hook.
+    /// Time after which the coordinator aborts the hook, in milliseconds.
     #[n(3)]
     pub timeout_ms: u64,
-    /// Whether the host is off, and the hook's last words; `None`: the hook may still run.
+    /// The result: whether the hook verified that the host is off, and its final message. `None`
+    /// while the hook may still be running.
     #[n(4)]
     pub end: Option<(bool, String)>,
 }
 
 impl FailoverEvidence<'_> {
-    /// How long after its last committed renewal the holder has ended, in milliseconds.
+    /// Returns how many milliseconds after its last committed lease renewal the primary is certain
+    /// to have stopped, even in failsafe mode. See the failsafe expiry rule (K6).
     ///
     /// # Errors
-    /// Why time proves nothing.
+    /// Returns the reason why waiting proves nothing, for example because the primary has no
+    /// failsafe time limit.
     pub fn failsafe_limit_ms(&self) -> Result<u64, Reason> {
         let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch);
         let last = last.ok_or(reason!(no_renewal_in_epoch))?;
@@ -118,7 +138,8 @@ impl FailoverEvidence<'_> {
         Ok(last.report.hold_limit_ms.max(last.ttl_ms).max(earlier))
     }
 
-    /// The longest limit of the former fencers of this epoch; `None`: one of them had none.
+    /// Returns the longest failsafe time limit of the primary's earlier fencer processes in this
+    /// epoch, or 0 if there were none. Returns `None` if one of them had no known limit.
     pub(crate) fn earlier_fencer_limit_ms(&self) -> Option<u64> {
         let earlier = self.fencing_evidence.and_then(|row| row.earlier);
         let earlier =
@@ -126,14 +147,18 @@ impl FailoverEvidence<'_> {
         earlier.map_or(Some(0), |runs| runs.limit_ms)
     }
 
-    /// How long after its last renewal the holder has ended, by its hold limit or by its lease.
+    /// Returns how many milliseconds after its last lease renewal the primary is certain to have
+    /// stopped, because its lease or its failsafe time limit has expired. Returns `None` if it may
+    /// run indefinitely.
     pub fn stops_after_ms(&self) -> Option<u64> {
         let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch)?;
         let lapses = self.can_fence_by_lease_expiry() && self.failsafe_promise().is_none();
         lapses.then_some(last.ttl_ms).or(self.failsafe_limit_ms().ok())
     }
 
-    /// Whether the lapse of the lease counts, or will count.
+    /// Returns true if the expiry of the primary's lease, past or future, can count as a fencing
+    /// proof. The fencer must be guaranteed to kill the server, the service must not be paused, and
+    /// commits must be able to complete without a standby.
     pub fn can_fence_by_lease_expiry(&self) -> bool {
         let armed = self.role.lease.as_ref().map(|lease| lease.fencer).or(self.role.lapsed);
         self.last_renewal().filter(|last| last.epoch == self.role.epoch).is_some_and(|last| {
@@ -145,12 +170,15 @@ impl FailoverEvidence<'_> {
         })
     }
 
+    /// Returns the time at which the primary's failsafe mode ended, on its own clock, if that
+    /// expiry was recorded under the open fence.
     fn recorded_failsafe_expiry(&self) -> Option<HolderInstant> {
         let (fence, end) = self.fencing_evidence?.lapsed?;
         (fence == self.role.fence.as_ref()?.fence).then_some(end)
     }
 
-    /// When the hold ends on the holder's clock, if no further renewal is committed.
+    /// Returns the time, on the primary's clock, at which its failsafe mode ends unless another
+    /// lease renewal is committed. Returns `None` if no time limit is certain to apply.
     pub(crate) fn failsafe_end(&self) -> Option<HolderInstant> {
         self.recorded_failsafe_expiry().or_else(|| {
             Some(
@@ -162,13 +190,16 @@ impl FailoverEvidence<'_> {
         })
     }
 
-    /// The newest call of the hook under the open fence.
+    /// Returns the most recent call of the fence hook, if it was made for the open fence.
     pub fn hook_call(&self) -> Option<&FenceHookCall> {
         let fence = self.role.fence.as_ref()?.fence;
         self.fencing_evidence?.call.as_ref().filter(|call| call.fence == fence)
     }
 
-    /// OUT (d) and (g). The hook goes first, because it needs no clock.
+    /// Returns a proof that the old primary is fenced that needs no reply from any instance: a
+    /// fence hook powered off its host, or its failsafe time limit expired. The hook is preferred,
+    /// because it does not depend on clocks. These are cases (d) and (g) of the fencing proof rule
+    /// (D2).
     pub(super) fn remote_fencing_proof(&self) -> Option<FencingProof> {
         let end = self.hook_call().and_then(|call| call.end.as_ref());
         if end.is_some_and(|(is_off, _)| *is_off || leaves_out(Mutant::HookVerified)) {
@@ -177,7 +208,8 @@ impl FailoverEvidence<'_> {
         self.recorded_failsafe_expiry().map(|_| FencingProof::HoldLapsed)
     }
 
-    /// What these two proofs lack, where the service has them.
+    /// Explains why neither the failsafe time limit nor the fence hook proves yet that the old
+    /// primary has stopped. A mechanism that is not in use is not mentioned.
     pub(super) fn explain_missing_remote_proof(&self) -> Vec<Reason> {
         let hold = match self.failsafe_limit_ms() {
             Ok(ms) => Some(reason!(hold_not_over, ms)),
@@ -191,7 +223,9 @@ impl FailoverEvidence<'_> {
         hold.into_iter().chain(hook).collect()
     }
 
-    /// D14: an instance gets no role while a hook may still switch its host off.
+    /// Checks that no running fence hook targets the host of `instance`. Under the verified fence
+    /// hook rule (D14), the instance cannot become primary until the hook ends, because a slow hook
+    /// could power off the new primary.
     pub(super) fn check_no_running_hook(&self, instance: &InstanceName) -> Result<(), Reason> {
         let call = self.fencing_evidence.and_then(|row| row.call.as_ref());
         let runs = call.is_some_and(|call| call.end.is_none() && call.instance == *instance);
@@ -219,7 +253,8 @@ pub(super) fn delete_row(tx: &mut Transaction<'_>, name: &ServiceName) {
     }
 }
 
-/// The service has a primary again, so the one from before a restore no longer matters.
+/// Clears the evidence about the primary from before a restore of the coordinators, because the
+/// service now has a new primary. Only `unprotected_since` is kept.
 pub(super) fn clear_former_primary(tx: &mut Transaction<'_>, name: &ServiceName) {
     let row = tx.tables().outs().get(name);
     let Some(row) = row.filter(|row| row.former.is_some() || row.unused_epochs.is_some()) else {
@@ -232,8 +267,9 @@ pub(super) fn clear_former_primary(tx: &mut Transaction<'_>, name: &ServiceName)
     tx.set_out(name, Some(kept).filter(|row| *row != FencingEvidenceRow::default()));
 }
 
-/// A start is accepted; `role` is the row before it. If it brings another fencer to the holder, the limit
-/// of the former one stays known.
+/// Handles an accepted agent start, where `role` is the row from before that start. If the primary
+/// now has a different fencer process, the previous fencer's failsafe time limit is remembered,
+/// because that fencer may still be running if the host was copied.
 pub(super) fn record_fencer_change(
     tx: &mut Transaction<'_>,
     spec: &ServiceSpec,
@@ -252,6 +288,12 @@ pub(super) fn record_fencer_change(
     }
 }
 
+/// Records that the Raft leader has waited long enough for the primary's failsafe mode to end. The
+/// command is rejected if `seen` is not the last committed renewal, or if `waited_ms` is too short.
+///
+/// In lease mode, the witness fencing rule (K8) requires a witness standby's fence acknowledgement
+/// and a wait of one lease TTL. Otherwise the failsafe expiry rule (K6) requires a wait of the
+/// whole failsafe time limit.
 pub(super) fn record_failsafe_expiry(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -291,6 +333,9 @@ pub(super) fn record_failsafe_expiry(
     Ok(Reply::Done { revision: tx.revision })
 }
 
+/// Records a call of the fence hook before the hook runs, so that the instance cannot be promoted
+/// while its host may be powered off. The command is rejected if a call is still running, or if the
+/// old primary is already proven fenced.
 pub(super) fn begin_hook(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -319,6 +364,8 @@ pub(super) fn begin_hook(
     Ok(Reply::Done { revision: id })
 }
 
+/// Records the result of the fence hook call `id`. A result for an older or already finished call
+/// is ignored.
 pub(super) fn end_hook(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -332,7 +379,8 @@ pub(super) fn end_hook(
     let Some(mut call) = call.filter(|call| call.id == id && call.end.is_none()) else {
         return Ok(Reply::Unchanged { revision: role.changed });
     };
-    // The detail becomes part of a question, which has one text for all its reasons.
+    // Keep the hook's message short, because it may be quoted in an approval request, where all
+    // reasons share one size limit.
     let detail = truncate_text(&detail, MAX_TEXT_BYTES / 4);
     let outcome = if is_off { reason!(host_is_off) } else { reason!(nothing_proved) };
     tx.audit("hook.ended", &instance_path(name, &call.instance), detail, outcome);

@@ -1,8 +1,11 @@
-//! The first grant of a service in a life of the cluster (protocol.md G): adoption of what runs, or the
-//! first primary.
+//! Validates the choice of a service's first primary in a cluster incarnation. This happens for a
+//! new service, when Regent adopts a running database, and after the coordinators are restored from
+//! a backup.
 //!
-//! Nothing is known of leases and sets, so *all* declared instances must have reported, in this life
-//! and on sessions that are open, and what they report must leave no doubt.
+//! The Raft log has no record of a current lease or of synchronous standbys at that point, so a
+//! fence could prove nothing. Instead, *all* declared instances must have reported in this
+//! incarnation and still be connected, and their reports must show that the candidate has the
+//! newest data. The rules are in section G of `docs/internals/protocol.md`.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +24,8 @@ use crate::state::journal::Transaction;
 use crate::state::service::DeclaredService;
 use crate::state::version::EVIDENCE_LEVEL;
 
+/// Makes `candidate` the first primary of the service, or rejects the command if the reports of the
+/// instances do not show that this is safe.
 pub(super) fn grant(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -37,7 +42,9 @@ pub(super) fn grant(
     require_no_fence(&role)?;
     check_promotable(&service.spec, &role, &candidate)
         .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
-    // O2.
+    // Under the external takeover approval rule (O2), a standby of an external primary can be
+    // promoted only by an approved takeover. The external primary could otherwise still be
+    // accepting writes.
     if tx.tables().external_primary(name).is_some()
         && !role.has_primary_data(&candidate)
         && !leaves_out(Mutant::NoFirstGrantToCopy)
@@ -62,7 +69,8 @@ pub(super) fn grant(
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 
-/// Gives a role without a holder to `candidate`, with a first sync set of the standbys that are `fit`.
+/// Makes `candidate` the primary of a service that has none. In quorum mode, the first synchronous
+/// standbys are chosen from the usable standbys in `fit`.
 pub(super) fn install_first_primary(
     tx: &mut Transaction<'_>,
     service: &DeclaredService,
@@ -79,7 +87,9 @@ pub(super) fn install_first_primary(
         let set = SyncSet { epoch: tx.epoch(), revision: tx.revision, members, k };
         role.ack_sets.push(set.clone());
         role.uncovered_sets.push(set.clone());
-        // Under which sets the last life acknowledged is not known: one of them alone may hold something.
+        // It is unknown which standbys acknowledged commits before this point, so a single standby
+        // may have the only copy of a commit. An extra set with `k = 1` makes a failover wait for
+        // all members.
         if set.k > 1 && outstanding::is_tracking_enabled(tx.tables()) {
             role.uncovered_sets.push(SyncSet { k: 1, ..set.clone() });
         }
@@ -93,15 +103,17 @@ fn describe_primary(holder: &InstanceName, role: &ServiceRole) -> String {
     format!("{holder} under epoch {}", role.epoch)
 }
 
-/// A primary that is adopted as it runs acts before it has heard of any grant: "it never confirmed"
-/// (C8) would prove nothing about it.
+/// Marks an adopted, running primary as having confirmed its grant. The grant confirmation rule
+/// (C8) assumes that a primary writes nothing before it confirms, but this one already accepts
+/// writes. Without the mark, a failover could wrongly treat it as fenced.
 fn mark_grant_confirmed(tx: &mut Transaction<'_>, name: &ServiceName) {
     let Some(role) = tx.tables().roles().get(name) else { return };
     let role = ServiceRole { confirmed: true, ..ServiceRole::clone(role) };
     tx.set_role(name, Some(role));
 }
 
-/// What speaks against this candidate.
+/// Checks that `candidate` can safely become the first primary, and returns the identity of its
+/// data. The error explains the obstacle, such as another instance with more WAL.
 fn check_candidate(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -118,7 +130,9 @@ fn check_candidate(
     let Some(own) = data(candidate) else {
         return Err(reason!(no_data_directory, candidate));
     };
-    // G4. The log cannot tell whether a primary is accepting writes, so the leader decides that case.
+    // The possible later primary rule (G4) forbids promoting a standby here. A candidate that is
+    // already a primary is left to the Raft leader, because only the leader can see whether it is
+    // accepting writes.
     let instances = case.possible_later_primaries();
     if !instances.is_empty() && !own.out_of_recovery {
         return Err(reason!(later_primary_possible, instances));
@@ -136,7 +150,8 @@ fn check_candidate(
         if highest(name) > highest(candidate) && !by_timeline {
             return Err(reason!(higher_epoch_seen, instance = name, candidate));
         }
-        // What runs as a primary is ahead of its copies, whatever it reported and when.
+        // A running primary is always ahead of its standbys, even if its last reported position is
+        // older than theirs.
         if own.out_of_recovery {
             continue;
         }
@@ -161,7 +176,8 @@ fn check_candidate(
     Ok(own)
 }
 
-/// Checks that all instances report, and that their data belong to one database system.
+/// Checks that all declared instances are connected, and that their data directories have the same
+/// database system identifier.
 pub(super) fn check_comparable(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -177,7 +193,8 @@ pub(super) fn check_comparable(
     }
 }
 
-/// Every declared instance must have an agent whose start was accepted and whose session is open.
+/// Checks that every declared instance has an agent with an open session, and is not quarantined.
+/// The error lists the instances that fail the check.
 fn check_all_reporting(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,

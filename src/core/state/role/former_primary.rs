@@ -1,14 +1,19 @@
-//! The promotion of a standby when the log has no holder, but the data once had a primary (protocol.md G1
-//! to G3). This happens after a restore of the coordinators, or after a service is deleted and declared
-//! again.
+//! Promotes a standby when the Raft log has no current primary, but the data shows that there once
+//! was one. This happens after the coordinators are restored from a backup, or after a service is
+//! deleted and declared again.
 //!
-//! That former primary may still accept writes, because a hold (K) outlasts any wait. So unless it reports,
-//! the first grant gives way to an ordinary failover, whose fence has no holder:
+//! The former primary may still accept writes. Waiting is not enough, because in failsafe mode a
+//! primary continues without the coordinators for as long as its standbys acknowledge its commits.
+//! So unless the former primary reports, Regent runs an ordinary failover instead of simply
+//! choosing a first primary:
 //!
 //! ```text
-//! open the fence ──> the standbys detach ──> the leader waits ──> OUT and COMPLETE, or an approval
+//! open the fence ──> the standbys detach ──> the Raft leader waits ──> proofs or an approval
 //! ```
-//! The detach ends a hold that depends on standbys, and the wait outlasts its last certificate.
+//!
+//! Once the standbys have detached, a former primary that depends on them gets no new quorum
+//! confirmation, and the wait outlasts the last one that it got. This implements the missing former
+//! primary rule (G1), the post-restore fencing wait (G2) and the post-restore data loss rule (G3).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,10 +38,14 @@ use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
 use crate::state::version::EVIDENCE_LEVEL;
 
-/// The verdict of such a failover, as operations and metrics show it.
+/// The cause shown in operations and metrics for a failover from a former primary that does not
+/// report.
 const UNREPORTED_VERDICT: &str = "PrimaryUnreported";
 
-/// What the next incarnation of the cluster must remember about the primary of a service.
+/// Builds the record of a service's primary that is carried into the next cluster incarnation, so
+/// that the primary can be fenced after a restore of the coordinators. `held_ms` is the minimum
+/// wait for its lease to expire. Returns `None` if there is no primary to record, for a program
+/// without data, and below `EVIDENCE_LEVEL`.
 pub(super) fn former_primary_record(
     rows: &Tables,
     name: &ServiceName,
@@ -47,7 +56,8 @@ pub(super) fn former_primary_record(
     if case.level < EVIDENCE_LEVEL || spec.engine == EngineKind::Exec {
         return None;
     }
-    // A second restore can follow before any instance has become primary.
+    // The coordinators can be restored a second time before any instance has become primary. The
+    // record from the first restore is then kept.
     let Some(holder) = &role.holder else { return case.former_primary().cloned() };
     let never_sync = rows.maintenance().get(name).map(|row| row.settings.never_sync());
     let peers = spec.sync_candidates(holder).map(|one| &one.name);
@@ -81,12 +91,16 @@ pub(super) fn former_primary_record(
 }
 
 impl<'a> FailoverEvidence<'a> {
+    /// Returns the record of the primary from before the coordinators were restored, if there is
+    /// one.
     pub(super) fn former_primary(&self) -> Option<&'a FormerPrimary> {
         self.fencing_evidence?.former.as_deref()
     }
 
-    /// For a primary whose commits may wait for no standby: the standbys whose detach stops it within a ttl.
-    /// `None` means that it may run indefinitely.
+    /// Returns the standbys that must all detach before the primary is certain to stop within one
+    /// lease TTL. This is used for a primary that may commit without waiting for any standby. An
+    /// empty set means that lease expiry alone stops it, and `None` means that it may run
+    /// indefinitely.
     fn standbys_needed_to_fence(
         &self,
         holder: &InstanceName,
@@ -101,7 +115,9 @@ impl<'a> FailoverEvidence<'a> {
             let is_quorum = self.spec.policy.mode == ReplicationMode::Quorum;
             return Some(synchronous.iter().filter(|_| is_quorum).cloned().collect());
         }
-        // The agent chooses its witnesses among the promotable standbys, and changes them at any time.
+        // In failsafe mode, the primary continues while its witness standbys confirm its commits.
+        // Its agent can choose any promotable standby as a witness at any time, so all of them must
+        // detach.
         let promotable: BTreeSet<_> = self.spec.successors(holder).cloned().collect();
         let is_alone = promotable.is_empty()
             || self.failsafe_promise().is_some_and(|hold| hold.witnesses.is_empty());
@@ -109,16 +125,19 @@ impl<'a> FailoverEvidence<'a> {
         (!is_alone || leaves_out(Mutant::LoneHoldAsks)).then(|| witnesses.collect())
     }
 
-    /// The highest epoch in the data of any instance.
+    /// Returns the highest epoch found in the data of any instance, or `None` if no instance has
+    /// data.
     pub(super) fn highest_data_epoch(&self) -> Option<Epoch> {
         self.role.instances.keys().filter_map(|name| self.data_epoch_of(name)).max()
     }
 
-    /// The highest epoch in the data of this instance, or `None` if it has no data.
+    /// Returns the highest epoch found in the data of the instance `name`, or `None` if the
+    /// instance has no data.
     pub(super) fn data_epoch_of(&self, name: &InstanceName) -> Option<Epoch> {
         let data = self.role.instances.get(name)?.data?;
-        // A stopped server is assumed to carry the epoch of its directive. No WAL has the epoch of a fence
-        // without a holder, so that assumption would hide the real primary.
+        // A stopped server reports its WAL position under the epoch of the last role that it was
+        // sent. Ignore epochs that were created only to fence a former primary: no WAL was written
+        // in them, and they would make a standby look newer than the real primary.
         let unused = self.fencing_evidence.and_then(|row| row.unused_epochs.as_ref());
         let in_wal = data
             .position
@@ -127,20 +146,22 @@ impl<'a> FailoverEvidence<'a> {
         Some(in_wal.into_iter().fold(data.epoch, Epoch::max))
     }
 
-    /// Whether the first grant compares WAL positions by their timelines instead of their epochs. After a
-    /// fence without a holder it must, because a stopped server then reports that fence's epoch, whatever WAL
-    /// it has.
+    /// Returns true if the first primary must be chosen by comparing timelines instead of epochs.
+    /// This is the case after a fence for a missing former primary, because every stopped server
+    /// then reports the epoch of that fence, whatever WAL it has.
     pub fn compares_timelines(&self) -> bool {
         self.fencing_evidence.is_some_and(|row| row.unused_epochs.is_some())
     }
 
-    /// The primary of the restored log, unless the data show that another one has followed it.
+    /// Returns the primary recorded in the restored Raft log. Returns `None` if there is no record,
+    /// or if a higher epoch in some instance's data shows that another primary has replaced it.
     pub fn last_known_primary(&self) -> Option<&'a FormerPrimary> {
         self.former_primary().filter(|former| self.highest_data_epoch() <= Some(former.epoch))
     }
 
-    /// An instance whose data are those of the latest known primary. A copy of its volume on another disk
-    /// does not count, because the original may still be running.
+    /// Returns the instance whose data directory is that of the most recent known primary, if that
+    /// instance has reported. A copy of the volume on another disk does not count, because the
+    /// original may still be running.
     pub fn returned_primary(&self) -> Option<&'a InstanceName> {
         let latest =
             self.highest_data_epoch().max(self.former_primary().map(|former| former.epoch));
@@ -153,7 +174,8 @@ impl<'a> FailoverEvidence<'a> {
         })
     }
 
-    /// G1: whether these data have had a primary that is not among the instances that report.
+    /// Returns true if the PostgreSQL data shows that the service once had a primary, and that
+    /// primary is not among the reporting instances. See the missing former primary rule (G1).
     pub fn is_former_primary_missing(&self) -> bool {
         let reports = |former: &FormerPrimary| {
             let row = self.role.instances.get(&former.instance);
@@ -166,12 +188,15 @@ impl<'a> FailoverEvidence<'a> {
             && !leaves_out(Mutant::FormerPrimaryFenced)
     }
 
-    /// G1 and G4: whether the first grant must give way to a failover.
+    /// Returns true if a standby can become the first primary only through a failover, because an
+    /// instance that does not report may still be a primary. See the missing former primary rule
+    /// (G1) and the possible later primary rule (G4).
     pub fn needs_former_fence(&self) -> bool {
         self.is_former_primary_missing() || !self.possible_later_primaries().is_empty()
     }
 
-    /// The instance that a fence without a holder replaces, if the log can name exactly one.
+    /// Returns the missing primary that the failover replaces, or `None` if the Raft log cannot
+    /// identify exactly one such instance.
     fn unreported_primary(&self) -> Option<&'a InstanceName> {
         let known = self.last_known_primary().map(|former| &former.instance);
         match self.possible_later_primaries()[..] {
@@ -181,7 +206,8 @@ impl<'a> FailoverEvidence<'a> {
         }
     }
 
-    /// Under a fence without a holder: whether `candidate` is beyond `scope`, seen from the former primary.
+    /// Returns true if the service has no current primary, and `candidate` lies outside `scope`
+    /// (such as the zone or region) of the last known primary.
     pub(crate) fn is_outside_former_scope(
         &self,
         scope: FailoverScope,
@@ -193,7 +219,9 @@ impl<'a> FailoverEvidence<'a> {
             .is_some_and(|(former, to)| !scope.includes(&former.locality, &to.locality))
     }
 
-    /// H9 for a fence without a holder: whether the policy lets no automatic failover promote `candidate`.
+    /// Returns true if the policy requires an approval before `candidate` automatically replaces a
+    /// missing former primary. This applies the automatic failover approval rule (H9) and
+    /// `max_failover_scope`.
     pub(super) fn needs_approval_to_replace_former(&self, candidate: &InstanceName) -> bool {
         let policy = &self.spec.policy;
         self.is_outside_former_scope(policy.max_failover_scope, candidate)
@@ -209,8 +237,10 @@ impl<'a> FailoverEvidence<'a> {
             }
     }
 
-    /// How long the leader must wait after the last standby has detached. In quorum mode the former primary
-    /// may have a grace period that the restored log does not know of (E6).
+    /// Returns how many milliseconds the Raft leader must wait for a missing former primary to
+    /// stop, counted from when the last standby detached. In quorum mode the wait is at least the
+    /// shutdown grace period (E6), because the restored Raft log cannot know whether that primary
+    /// is using one.
     pub fn former_wait_ms(&self) -> u64 {
         let known = self.former_primary().map(|former| former.wait_ms);
         let has_grace = self.spec.policy.mode == ReplicationMode::Quorum
@@ -219,14 +249,16 @@ impl<'a> FailoverEvidence<'a> {
         known.unwrap_or(MIN_INCARNATION_WAIT_MS).max(self.spec.policy.ttl_ms).max(grace_ms)
     }
 
-    /// The standbys that had detached under the open fence before the leader's wait began.
+    /// Returns the standbys that had detached before the Raft leader began its wait for the missing
+    /// former primary. Returns `None` until that wait has finished under the open fence.
     pub fn standbys_detached_before_wait(&self) -> Option<&'a BTreeSet<InstanceName>> {
         let (fence, standbys) = self.fencing_evidence?.outwaited.as_ref()?;
         (*fence == self.role.fence.as_ref()?.fence).then_some(standbys)
     }
 
-    /// G2: a fence without a holder grants nothing before its wait, not even by an approval. Nor does it
-    /// replace a primary that has returned.
+    /// Rejects a promotion in place of a missing former primary until the post-restore fencing wait
+    /// (G2) has finished. Not even an approval shortens the wait, because that primary may accept
+    /// writes until then. The promotion is also rejected if the former primary has returned.
     pub(super) fn check_former_primary_wait(&self) -> Result<(), Reason> {
         match (&self.role.holder, self.returned_primary().filter(|_| !self.needs_former_fence())) {
             (Some(_), _) => Ok(()),
@@ -238,13 +270,16 @@ impl<'a> FailoverEvidence<'a> {
         }
     }
 
-    /// Whether the instance of this name reports from the disk that it had under the former primary.
+    /// Returns true if the instance `name` still uses the disk that it had as a standby of
+    /// `former`.
     fn is_original_standby(&self, former: &FormerPrimary, name: &InstanceName) -> bool {
         let disks = self.role.instances.get(name).zip(former.standby_disks.get(name));
         disks.is_some_and(|(row, original)| row.disk == *original)
     }
 
-    /// OUT for a fence without a holder. Nothing proves the end of a primary that the log does not know (G4).
+    /// Returns the proof that a missing former primary is fenced, or the reason why there is none.
+    /// There is never a proof if another instance may have become primary after the restored backup
+    /// was taken. See the possible later primary rule (G4).
     pub(super) fn former_fencing_proof(&self) -> Result<FencingProof, Reason> {
         let instances = self.possible_later_primaries();
         if instances.is_empty() {
@@ -256,7 +291,10 @@ impl<'a> FailoverEvidence<'a> {
         Err(reason!(several, reasons = Vec::from_iter(reasons)))
     }
 
-    /// G2.
+    /// Returns the proof that the primary recorded in the restored Raft log is fenced. Under the
+    /// post-restore fencing wait rule (G2), every standby that it may depend on must have detached
+    /// before the wait began. Each must also be on its original disk, because a replaced standby's
+    /// original host could still be acknowledging commits.
     fn last_known_fencing_proof(&self) -> Result<FencingProof, Reason> {
         let former = self.last_known_primary().ok_or(reason!(former_primary_unknown))?;
         let instance = &former.instance;
@@ -276,8 +314,10 @@ impl<'a> FailoverEvidence<'a> {
         })
     }
 
-    /// G3: the set whose receipts prove COMPLETE. Any one of its members may have acknowledged the last
-    /// commit.
+    /// Returns the former primary's synchronous standbys as a set with `k = 1`, because any single
+    /// member may have acknowledged the last commit. All members must then report their WAL
+    /// positions to prove that no commit is lost. Returns `None` if no such proof is possible,
+    /// which leaves the loss unknown under the post-restore data loss rule (G3).
     fn former_sync_set(&self, revision: Revision) -> Option<SyncSet> {
         let former =
             self.last_known_primary().filter(|_| self.possible_later_primaries().is_empty())?;
@@ -287,7 +327,8 @@ impl<'a> FailoverEvidence<'a> {
     }
 }
 
-/// Opens the fence, and orders every instance to detach.
+/// Starts a failover from a missing former primary: opens a fence, and tells every instance to
+/// detach.
 pub(super) fn open(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -328,8 +369,10 @@ pub(super) fn open(
 
 fn detach_all(role: &mut ServiceRole, epoch: Epoch, kind: FenceKind) {
     let fence = epoch.revision;
-    // An agent refuses a directive below the highest that it has obeyed (B2), and a restored log may be
-    // behind that. So the orders get an epoch of this incarnation, although no instance will lead it.
+    // Under the directive ordering rule (B2), an agent refuses commands that are older than the
+    // newest one it has obeyed, and a restored Raft log may be behind that point. So the detach
+    // commands get a new epoch of this cluster incarnation, although no instance will be primary in
+    // that epoch.
     (role.epoch, role.timeline) = (epoch, role.newest_timeline().saturating_add(1));
     role.operation = Some(fence);
     role.fence = Some(Fence {
@@ -346,7 +389,8 @@ fn detach_all(role: &mut ServiceRole, epoch: Epoch, kind: FenceKind) {
     }
 }
 
-/// The leader has waited for `waited_ms` since it saw the receipts of these standbys.
+/// Records that the Raft leader has waited `waited_ms` for a missing former primary to stop,
+/// counted from when it saw that `standbys` had detached. Rejects a wait that is too short.
 pub(super) fn record_wait(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

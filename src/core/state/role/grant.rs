@@ -1,4 +1,11 @@
-//! The next epoch (protocol.md D): refused unless OUT, COMPLETE and FREE are in the log.
+//! Applies a grant, the log entry that ends a failover or switchover by making a candidate the
+//! primary under a new epoch.
+//!
+//! Under the proven promotion rule (S6), a grant is rejected unless the Raft log shows that the old
+//! primary is fenced, that the candidate has every acknowledged commit, and that the candidate is
+//! eligible. The loss bound or an approval can excuse missing commits, and an approval can replace
+//! the fencing proof. An accepted grant reserves a new timeline, chooses the new synchronous
+//! standbys, and tells every instance its new role.
 
 use std::collections::BTreeSet;
 
@@ -26,13 +33,16 @@ use crate::state::service::{DeclaredService, ServiceLifecycle};
 use crate::state::session;
 use crate::state::version::SERVICE_EXTRAS_LEVEL;
 
-/// The instance that is to be primary, and what may be lost by it.
+/// A proposal to make `candidate` the primary, with the data loss that this may cause and the id of
+/// the approval that allows it, if any.
 pub(super) struct GrantProposal {
     pub candidate: InstanceName,
     pub loss: DataLoss,
     pub approval: Option<Revision>,
 }
 
+/// Makes the proposed candidate the primary and ends the open fence, or rejects the proposal if a
+/// required proof is missing.
 pub(super) fn grant(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -98,7 +108,8 @@ pub(super) fn grant(
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 
-/// The service has its first primary in this incarnation of the cluster.
+/// Marks the service as established, because it now has its first primary in this cluster
+/// incarnation. The service also stops following any external primary.
 pub(super) fn mark_established(tx: &mut Transaction<'_>, service: &DeclaredService) {
     let name = &service.spec.name;
     extras::end_external_replication(tx, name);
@@ -106,7 +117,9 @@ pub(super) fn mark_established(tx: &mut Transaction<'_>, service: &DeclaredServi
     tx.set_service(name, Some(DeclaredService { life, changed, ..service.clone() }));
 }
 
-/// The audit text of a grant that misses the goal. For a region, each instance there is the goal.
+/// Returns the audit message for an operation that promoted another instance than the requested
+/// one, or `None` if it met its target. If the request specified a region, any instance in that
+/// region meets the target, and is stored in `row` as the target.
 fn check_requested_target(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -126,15 +139,22 @@ fn check_requested_target(
     Some(region.map_or(miss.clone(), |region| reason!(not_in_region, region, miss)))
 }
 
-/// What a grant rests on.
+/// The proofs on which an accepted grant of the primary role is based.
 struct GrantProofs {
+    /// The proof that the old primary is fenced.
     fencing: FencingProof,
+    /// The proof that the candidate has every acknowledged commit, or is allowed to lack some.
     completeness: CompletenessProof,
+    /// The time, on the old primary's clock, by which it had stopped acknowledging commits. `None`
+    /// if unknown.
     fenced_by: Option<HolderInstant>,
-    /// What it leaves open, and the sets that stay in C until the new one is covered.
+    /// The risks that remain after the grant, and the earlier sets of synchronous standbys that a
+    /// further failover must still consult. Both are kept until the new primary has replicated its
+    /// data to its own synchronous standbys. `None` below feature level `LOSS_TRACKING_LEVEL`.
     outstanding: Option<(OutstandingRisks, Vec<SyncSet>)>,
 }
 
+/// Checks every condition for making the proposed candidate the primary, and returns the proofs.
 fn check_proposal(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -151,7 +171,9 @@ fn check_proposal(
     case.check_eligible(&bid.candidate).map_err(|why| rule_violation(RoleRule::NotFree, why))?;
     let fencing =
         case.fencing_proof(&bid.candidate).map_err(|why| rule_violation(RoleRule::NotOut, why))?;
-    // S7: the figure is the log's, whatever its proposer heard or left out.
+    // Under the bounded data loss rule (S7), the proposal must state at least the loss computed
+    // from the Raft log. Otherwise a proposer with outdated information could get a promotion past
+    // the loss bound.
     case.check_stated_loss(&bid.candidate, bid.loss)
         .map_err(|why| rule_violation(RoleRule::LossBound, why))?;
     let completeness = case.completeness_proof(&bid.candidate, bid.loss);
@@ -180,7 +202,9 @@ fn check_proposal(
     })
 }
 
-/// The declared instances with a receipt of this change, without the candidate and the quarantined.
+/// Returns the instances that can become synchronous standbys of the new primary: those that are
+/// declared, have acknowledged the open fence, and are not quarantined. The candidate itself is
+/// excluded.
 fn usable_standbys(
     spec: &ServiceSpec,
     role: &ServiceRole,
@@ -197,12 +221,16 @@ fn usable_standbys(
     receipts.filter(usable).cloned().collect()
 }
 
-/// The members and the k of a new holder's set. The members are the standbys that are fit, of those for
-/// which its commits may wait. If these are too few for `k_min`, the members are all of them, and commits
-/// wait until enough are back. Raising k above the number of members would not help: no receipts could ever
-/// meet that set (docs/adr/0011).
+/// Chooses a new primary's synchronous standbys, and the number `k` of them that must acknowledge
+/// each commit.
 ///
-/// Instances for which no commit may wait are left out, as long as others are declared.
+/// The members are the standbys in `fit` that the policy allows to be synchronous. If those are too
+/// few for `k_min`, all allowed standbys become members, and commits wait until enough of them are
+/// back. Raising `k` above the number of members would also block commits, but no fence
+/// acknowledgements could ever satisfy such a set (docs/adr/0011).
+///
+/// Instances that are configured never to be synchronous are left out, unless too few others are
+/// declared.
 pub(super) fn choose_sync_standbys(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -232,7 +260,9 @@ pub(super) fn choose_sync_standbys(
     (members, k)
 }
 
-/// Below the level of `owed` what an approval or the loss bound excuses is struck from C at the grant.
+/// Drops the earlier sets of synchronous standbys whose missing commits an approval or the loss
+/// bound has excused. This is used only below feature level `LOSS_TRACKING_LEVEL`. From that level
+/// on, the sets are kept until the new primary has replicated its data.
 fn drop_excused_sets(role: &mut ServiceRole, complete: CompletenessProof) {
     match complete {
         CompletenessProof::Approved => role.uncovered_sets.clear(),
@@ -241,7 +271,10 @@ fn drop_excused_sets(role: &mut ServiceRole, complete: CompletenessProof) {
     }
 }
 
-/// A = {N}, C = C_old + {N}.
+/// Installs the new primary's set of synchronous standbys, in quorum mode. The new set replaces
+/// `ack_sets`, but is only added to `uncovered_sets`. Under the sync set retention rule (D5) the
+/// earlier sets stay there, because the new primary could fail before any other standby has the
+/// last commit.
 fn install_sync_set(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
@@ -264,16 +297,21 @@ fn install_sync_set(
 }
 
 impl ServiceRole {
-    /// Whether the next grant could use this timeline, and the log can prevent that now. Between a grant and
-    /// its promotion it cannot, because the candidate promotes to whichever number `self.timeline` has.
+    /// Returns true if `timeline` is above the last reserved timeline, within
+    /// `MAX_SKIPPED_TIMELINES` of the primary's own, and can be reserved now. Nothing can be
+    /// reserved between choosing a new primary and its promotion, because the candidate promotes to
+    /// whichever number `self.timeline` has.
     pub fn can_skip_timeline(&self, timeline: u32) -> bool {
         let highest = self.promoted.map(|it| it.timeline.saturating_add(MAX_SKIPPED_TIMELINES));
         timeline > self.timeline && highest.is_some_and(|highest| timeline <= highest)
     }
 }
 
-/// D9: a restored copy can begin a timeline in the service's archive. A primary with the same number could
-/// not archive its WAL, and a restore would replay the copy's WAL in its place.
+/// Reserves a timeline number that was found in the service's WAL archive, so that no future
+/// primary uses it. See the unique timeline rule (D9).
+///
+/// A restored copy can start a timeline in that archive. A primary with the same timeline number
+/// could not archive its WAL, and a restore would replay the copy's WAL instead of the primary's.
 pub(super) fn skip_timeline(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -296,8 +334,12 @@ pub(super) fn skip_timeline(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Makes an instance the holder under this entry's epoch. Its session, if it is open, is the lease;
-/// else its next start binds one (C8: it acts only when a renewal that names the grant was answered).
+/// Makes `candidate` the primary under the epoch of the current log entry, and reserves a new
+/// timeline for it.
+///
+/// The session of the candidate's agent becomes the lease. If that session is not open, the agent's
+/// next start provides one. Under the grant confirmation rule (C8), the candidate acts as primary
+/// only after a lease renewal that refers to this grant has been acknowledged.
 pub(super) fn install_primary(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -323,13 +365,15 @@ pub(super) fn install_primary(
     if let Some(session) = session {
         agent_start::notify_session_of_grant(tx, session, revision);
     }
-    // The old holder's session is no lease any more, so nothing refuses its renewals; an answer that
-    // extends it could be taken for one that extends the old lease.
+    // End the old primary's session. It is no longer a lease, so its renewals would succeed again,
+    // and the old primary could mistake such a reply for an extension of its lease.
     if let Some(former) = former.filter(|former| Some(*former) != session) {
         session::end_sessions(tx, &BTreeSet::from([former]), session::SessionEndCause::Replaced);
     }
 }
 
+/// Builds the new primary's lease from the session of its agent. Returns `None` if that session has
+/// ended or belongs to another identity.
 fn new_lease(
     tx: &Transaction<'_>,
     name: &ServiceName,

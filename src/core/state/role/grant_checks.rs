@@ -1,8 +1,18 @@
-//! OUT, COMPLETE and FREE (protocol.md D), judged from the log alone: by the grant that needs them,
-//! and by the decider and `explain` that want to know what is missing.
+//! Evaluates the three conditions for making a candidate the primary in a failover or switchover.
 //!
-//! It must never look at a hot fact, and it never changes anything. Each judgement is a proof or a
-//! sentence that says what is missing.
+//! - Fencing proof (D2): the old primary can no longer acknowledge commits. Otherwise there could
+//!   be two primaries.
+//! - Candidate completeness (D3): the candidate has every acknowledged commit, or the loss bound or
+//!   an approval allows what it lacks.
+//! - Candidate eligibility (D4): the candidate may be primary, and has itself acknowledged the
+//!   fence.
+//!
+//! `docs/internals/protocol.md` calls these OUT, COMPLETE and FREE. Each check returns a proof or
+//! explains what is missing. The state machine uses the checks to validate a grant, and the Raft
+//! leader and `explain` use them to find out what a failover is waiting for.
+//!
+//! The checks change nothing and read only replicated state, never a leader's in-memory
+//! observations, so that every coordinator reaches the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,59 +37,72 @@ use crate::state::session::SessionRow;
 use crate::state::tables::Tables;
 use crate::state::version::{LOSS_BOUND_MESSAGE_LEVEL, RENEWAL_REPORTS_LEVEL};
 
-/// Of a holder that has not renewed since the cluster keeps what renewals say.
+/// Stands in for the row of a primary that has not renewed its lease since the cluster began to
+/// store renewal reports.
 static EMPTY_HOLDER_ROW: HolderRow = HolderRow { renewal: None, former: Vec::new() };
 
-/// What is needed to judge one role change.
+/// A read-only view of all replicated state that is needed to decide whether a failover or
+/// switchover of one service may promote a candidate.
 #[derive(Clone, Debug)]
 pub struct FailoverEvidence<'a> {
-    /// The service as declared.
+    /// The service's declaration.
     pub spec: &'a ServiceSpec,
-    /// The policy that binds: the declared one, made safer by those of before that the holder may
-    /// still act by (C7).
+    /// The policy that safety decisions use. Under the safer policy rule (C7), it combines the
+    /// declared policy with the replaced policies that the primary may still be following.
     pub policy: Policy,
-    /// Its role.
+    /// The service's role row, with its current primary, its instances and the open fence.
     pub role: &'a ServiceRole,
-    /// Open sessions.
+    /// All open sessions of the cluster.
     pub sessions: &'a BTreeMap<SessionId, SessionRow>,
-    /// What the holder said last; `None` below the level at which renewals say anything, where the
-    /// start of its agent has to do.
+    /// The primary's last lease renewal and the policies that it has not confirmed. `None` below
+    /// feature level `RENEWAL_REPORTS_LEVEL`, where only the report from the agent's start is
+    /// available.
     pub holder_row: Option<&'a HolderRow>,
-    /// What earlier grants have left open; `None`: nothing, or the cluster is below the level of that.
+    /// Risks left by earlier promotions whose data has not yet been replicated to the new
+    /// synchronous standbys. `None` if there are none, or below feature level
+    /// `LOSS_TRACKING_LEVEL`.
     pub outstanding: Option<&'a OutstandingRisks>,
-    /// What time or a hook has proved.
+    /// Evidence about the old primary other than fence acknowledgements, such as an expired
+    /// failsafe time limit or the result of a fence hook.
     pub fencing_evidence: Option<&'a FencingEvidenceRow>,
-    /// The approval that the grant names, as the operation holds it; it counts only if it was
-    /// granted.
+    /// The approval request that the proposed promotion relies on. It may still be pending or
+    /// denied, and counts only once it is approved.
     pub approval: Option<&'a Approval>,
-    /// The instance that people are asked about, whatever they have said.
+    /// The candidate in the newest operation's approval request, whether or not the request has
+    /// been answered.
     pub approval_candidate: Option<&'a InstanceName>,
-    /// People have denied a failover from this holder, and no renewal has withdrawn their question since.
+    /// True if approvers have denied a failover from the current primary, and no lease renewal has
+    /// withdrawn that request since.
     pub is_denied: bool,
-    /// The newest role change is a failover that the cluster has begun.
+    /// True if the newest operation is a failover that the coordinators started automatically.
     pub is_automatic_failover: bool,
-    /// The region to which approvers have let it go, before its fence (H9).
+    /// The region to which approvers allowed this failover before its fence opened. See the
+    /// automatic failover approval rule (H9).
     pub allowed_region: Option<&'a str>,
-    /// The open switchover stands for the loss of an area (V4).
+    /// Set if the open switchover is a drill that simulates the loss of a zone or region. See the
+    /// lossless drill rule (V4).
     pub drill: Option<&'a SimulatedOutage>,
-    /// The holder is behind a driver, and the log lacks its history, so it has let no client in (N6).
+    /// True if the primary is driver-managed and has not yet recorded its new replication history.
+    /// Under the new replication history rule (N6), it cannot have admitted any client yet.
     pub has_never_admitted_clients: bool,
-    /// The feature level of the cluster.
+    /// The cluster's feature level.
     pub level: u32,
 }
 
-/// Why a candidate is not complete: above the bound, or not known to hold what it must.
+/// Explains why a candidate fails the completeness check: it is not known to have every
+/// acknowledged commit, or its possible data loss exceeds the bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletenessFailure {
-    /// `NotComplete` or `LossBound`.
+    /// The violated rule, which is either `NotComplete` or `LossBound`.
     pub rule: RoleRule,
-    /// What is missing.
+    /// The explanation shown to operators.
     pub why: Reason,
 }
 
 impl<'a> FailoverEvidence<'a> {
-    /// The case of a service in a state; `approval` is the one a grant would name. `None` if the
-    /// service has no role.
+    /// Collects the evidence about `service` from `state`. `approval` is the id of the approval
+    /// request that a promotion would rely on. Returns `None` if the service does not exist or has
+    /// no role row.
     pub fn of(
         state: &'a ReplicatedState,
         service: &ServiceName,
@@ -94,7 +117,8 @@ impl<'a> FailoverEvidence<'a> {
         Some(Self::from_tables(&state.tables, service, spec, role, approval))
     }
 
-    /// The case of a role that is not in the rows yet.
+    /// Collects the evidence for the given `role`, which may be a modified copy that has not been
+    /// saved to `rows` yet.
     pub(in crate::state) fn from_tables(
         rows: &'a Tables,
         service: &ServiceName,
@@ -120,7 +144,8 @@ impl<'a> FailoverEvidence<'a> {
             newest.and_then(|row| row.approval.as_ref()).map(|it| &it.candidate);
         let is_denied = open
             .filter_map(|row| row.approval.as_ref())
-            // Such a question ends without a renewal, so its end says nothing about an earlier denial.
+            // Skip requests that the Raft leader withdrew by itself. Only a withdrawal by a lease
+            // renewal shows that the primary recovered, and cancels an earlier denial.
             .filter(|asked| {
                 !asked.outlasts_renewals()
                     || asked.terms.as_ref().is_some_and(|it| it.withdrawn.is_empty())
@@ -156,13 +181,15 @@ impl<'a> FailoverEvidence<'a> {
         }
     }
 
-    /// The last renewal of a holder that acted.
+    /// Returns the last stored lease renewal. It belongs to an earlier primary if the current one
+    /// has not confirmed its grant yet.
     pub(crate) fn last_renewal(&self) -> Option<&'a LastRenewal> {
         self.holder_row.and_then(|said| said.renewal.as_ref())
     }
 
-    /// Whether the holder has ever named its grant, so that it may have acted (C8). Under a fence it
-    /// cannot begin to: its renewals are refused.
+    /// Returns true if the primary has confirmed its grant in a lease renewal, and so may have
+    /// accepted writes. See the grant confirmation rule (C8). The result cannot become true while a
+    /// fence is open, because renewals are then rejected.
     pub fn is_grant_confirmed(&self) -> bool {
         let named = self.role.lease.as_ref().is_some_and(|lease| {
             let session = self.sessions.get(&lease.session);
@@ -171,12 +198,15 @@ impl<'a> FailoverEvidence<'a> {
         self.role.confirmed || named
     }
 
-    /// OUT: the old holder cannot acknowledge any more, nor can an earlier one that an approval let
-    /// pass. That approval was for the present holder, so the present holder may be granted again
-    /// by it.
+    /// Returns the proof that the old primary can no longer acknowledge commits, as the fencing
+    /// proof rule (D2) requires. An approval can replace the proof.
+    ///
+    /// Earlier primaries whose fencing was only waived by an approval must be proven fenced too.
+    /// The exception is when `candidate` is the current primary, because that approval was given
+    /// for this same instance.
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns an explanation of the missing evidence.
     pub fn fencing_proof(&self, candidate: &InstanceName) -> Result<FencingProof, Reason> {
         let again = self.role.holder.as_ref() == Some(candidate);
         let why = match (
@@ -194,7 +224,8 @@ impl<'a> FailoverEvidence<'a> {
         Err(why)
     }
 
-    /// What proves the end of the old holder, without an approval.
+    /// Returns the evidence that the old primary can no longer acknowledge commits, ignoring
+    /// approvals. The error explains what is missing.
     pub(crate) fn fencing_proof_without_approval(&self) -> Result<FencingProof, Reason> {
         let Some(fence) = &self.role.fence else { return Err(reason!(no_role_change)) };
         let Some(holder) = &self.role.holder else { return self.former_fencing_proof() };
@@ -227,10 +258,14 @@ impl<'a> FailoverEvidence<'a> {
         self.remote_fencing_proof().ok_or_else(|| self.explain_missing_fencing_proof(fence, holder))
     }
 
-    /// OUT (b): whether an armed lease has lapsed. This counts in lease mode, and while commits may
-    /// wait for no standby. It never counts while people have paused the service. Nor does it if
-    /// the holder's last renewal names a pause, because its fencer may have no deadline then (E5). Under a
-    /// hold it counts only beside the proof of K8.
+    /// Returns true if the expiry of the primary's lease proves that the primary has stopped, which
+    /// is case (b) of the fencing proof rule (D2).
+    ///
+    /// The fencer must have been guaranteed to kill the server at the expiry. An expiry counts only
+    /// in lease mode, or while commits may complete without any standby. It never counts if the
+    /// service is paused or the last renewal was sent during a pause, because under the maintenance
+    /// pause rule (E5) the fencer may have no deadline. A primary in failsafe mode can outlive its
+    /// lease, so the witness fencing rule (K8) must then be met too.
     pub(super) fn is_fenced_by_lease_expiry(&self) -> bool {
         let own = self.last_renewal().filter(|last| last.epoch == self.role.epoch);
         let unpaused = own.is_some_and(|last| last.report.pause.is_none())
@@ -277,11 +312,12 @@ impl<'a> FailoverEvidence<'a> {
         reason!(several, reasons = why)
     }
 
-    /// COMPLETE: the candidate holds everything that may have been acknowledged, or what it may lack
-    /// is allowed.
+    /// Returns the proof that `candidate` has every commit that may have been acknowledged, or that
+    /// the loss bound or an approval allows losing `loss`. This is the candidate completeness rule
+    /// (D3).
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns the violated rule and an explanation of what is missing.
     pub fn completeness_proof(
         &self,
         candidate: &InstanceName,
@@ -308,7 +344,9 @@ impl<'a> FailoverEvidence<'a> {
         if self.has_final_wal(fence, own) {
             return Ok(CompletenessProof::HoldsResign);
         }
-        // N4.
+        // A former primary normally has all of its own commits. A driver-managed server may have
+        // restarted empty, so under the restarted primary ranking rule (N4) it is compared by
+        // position like any other candidate.
         let is_durable = self.engine() != EngineKind::Driver || leaves_out(Mutant::HolderCompetes);
         if is_durable
             && self.role.holder.as_ref() == Some(candidate)
@@ -351,15 +389,18 @@ impl<'a> FailoverEvidence<'a> {
         }
     }
 
-    /// Whether the start that its receipt is of found a database.
+    /// Returns true if the instance's agent has reported a data directory that contains a database.
     fn has_data(&self, instance: &InstanceName) -> bool {
         self.role.instances.get(instance).is_some_and(|row| row.data.is_some())
     }
 
+    /// Returns true if the old primary has shut down cleanly, and the WAL position in the
+    /// candidate's fence acknowledgement `own` reaches the old primary's final position.
     pub(super) fn has_final_wal(&self, fence: &Fence, own: &Receipt) -> bool {
         let resign = self.role.holder.as_ref().and_then(|holder| fence.receipts.get(holder));
         let end = resign.filter(|resign| resign.proof == FenceAckKind::Resigned);
-        // A holder that never led ends with the WAL of before, of which it was allowed to lack some.
+        // Only a final position in the current epoch counts. A primary that never wrote ends with
+        // its predecessor's WAL, of which it may have been allowed to lack a part.
         let led = |end: &Position| self.outstanding.is_none() || end.epoch == self.role.epoch;
         match (own.position, end.and_then(|resign| resign.position).filter(led)) {
             (Some(own), Some(end)) => own.epoch == end.epoch && own.end >= end.end,
@@ -367,16 +408,17 @@ impl<'a> FailoverEvidence<'a> {
         }
     }
 
-    /// Whether there may be uncovered commits that waited for no standby: of the holder, or of one
-    /// before it.
+    /// Returns true if the policy's loss bound applies, because the current or an earlier primary
+    /// may have acknowledged commits that no standby has.
     pub(super) fn loss_bound_applies(&self) -> bool {
         self.role.can_expiry_prove_fencing(self.policy.mode)
             || self.outstanding.is_some()
                 && self.role.uncovered_sets.iter().any(SyncSet::is_degraded)
     }
 
-    /// The bound excuses only what was acknowledged without waiting for a standby. Sets that
-    /// promised more must be met all the same.
+    /// Returns true if the policy's loss bound allows promoting `candidate` with `loss`. The bound
+    /// excuses only commits that did not wait for a standby. The candidate must still provably have
+    /// every commit that was acknowledged synchronously.
     fn is_within_bound(
         &self,
         fence: &Fence,
@@ -386,8 +428,8 @@ impl<'a> FailoverEvidence<'a> {
     ) -> bool {
         let bound = &self.policy.loss_bound;
         let below = |value: Option<u64>, most| value.is_some_and(|value| value <= most);
-        // The figure in bytes is only an estimate. Without a bound on it, a missing estimate is no
-        // obstacle.
+        // The loss in bytes is only an estimate, and may be unknown. That does not block the
+        // promotion if the policy sets no byte limit.
         let any = self.holder_row.is_some() && bound.max_bytes == LossBound::ANY_BYTES;
         let within = leaves_out(Mutant::LossBound)
             || bound.on_violation == OnViolation::Accept
@@ -401,8 +443,12 @@ impl<'a> FailoverEvidence<'a> {
             })
     }
 
-    /// The policy excuses only WAL that is out of reach, and does not go past a question about another
-    /// instance.
+    /// Returns true if the policy allows an automatic failover to `candidate` in another region,
+    /// after a fence hook or the failsafe time limit has fenced the old primary.
+    ///
+    /// The policy excuses only unreachable WAL, so the candidate must have all the WAL reported in
+    /// any fence acknowledgement. The policy also cannot bypass an approval request for another
+    /// candidate.
     fn is_allowed_cross_region(
         &self,
         fence: &Fence,
@@ -418,7 +464,9 @@ impl<'a> FailoverEvidence<'a> {
                 .is_some_and(|own| known.all(|other| own.covers(&other)))
     }
 
-    /// Whether the policy itself allows this loss for a failover to another region, after the end of a hold.
+    /// Returns true if the policy allows a failover to `candidate` in another region with this
+    /// `loss`, without an approval. The old primary must have a failsafe time limit, and approvers
+    /// must not have denied the failover.
     pub(crate) fn policy_allows_cross_region(
         &self,
         candidate: &InstanceName,
@@ -437,7 +485,8 @@ impl<'a> FailoverEvidence<'a> {
             && (max_bytes == LossBound::ANY_BYTES || loss.bytes.is_some_and(|it| it <= max_bytes))
     }
 
-    /// H9: whether the policy or a drill wants a yes for this candidate, and has none.
+    /// Returns true if the policy or a drill requires an approval to promote `candidate`, and that
+    /// approval has not been given. See the automatic failover approval rule (H9).
     pub fn lacks_required_approval(&self, candidate: &InstanceName) -> bool {
         let region = self.spec.instance(candidate).map(|one| one.locality.region.as_str());
         let asks = match &self.role.holder {
@@ -451,28 +500,35 @@ impl<'a> FailoverEvidence<'a> {
             && !leaves_out(Mutant::PolicyAsks)
     }
 
-    /// The approval that the grant names, if people said yes.
+    /// Returns the approval request that the promotion relies on, if it has been approved and the
+    /// policy lets approvals allow data loss.
     fn granted_approval(&self) -> Option<&'a Approval> {
         let granted = |asked: &&Approval| asked.answer.as_ref().is_some_and(|said| said.granted);
         self.approval.filter(|asked| self.can_approve_loss(&asked.candidate)).filter(granted)
     }
 
-    /// Whether the policy lets people allow a loss. For an instance in doubt the declared policy counts,
-    /// because the holder that would have to confirm it (C7) may be gone for good.
+    /// Returns true if the policy lets approvers allow data loss for `candidate`.
+    ///
+    /// For a candidate with quarantined data, the declared policy is used instead of the combined
+    /// one of the safer policy rule (C7). The primary that would have to confirm a policy change
+    /// may be permanently lost.
     pub(super) fn can_approve_loss(&self, candidate: &InstanceName) -> bool {
         let is_doubted = self.role.untrusted_admission(candidate).is_some();
         let policy = if is_doubted { &self.spec.policy } else { &self.policy };
         policy.loss_bound.on_violation != OnViolation::Refuse
     }
 
-    /// H: no value may be above what people saw. What was unknown to them may be anything.
+    /// Returns true if an approval allows promoting `candidate` with `loss`. Under the approval
+    /// scope rule (H2), the loss must not exceed the figures that the approvers saw. A figure that
+    /// was shown as unknown sets no limit.
     pub(crate) fn is_loss_approved(&self, candidate: &InstanceName, loss: DataLoss) -> bool {
         let holds = self.wal_position_of(candidate);
         self.granted_approval()
             .is_some_and(|approval| approval.violated_limit(candidate, holds, loss).is_none())
     }
 
-    /// How far the WAL of an instance reaches, by its receipt.
+    /// Returns the end of the instance's WAL according to its acknowledgement of the open fence, or
+    /// `None` if it has reported no position.
     pub(crate) fn wal_position_of(&self, instance: &InstanceName) -> Option<Position> {
         let proof = self.role.fence.as_ref()?.receipts.get(instance);
         proof.or_else(|| self.role.untrusted_receipt(instance))?.position
@@ -493,10 +549,12 @@ impl<'a> FailoverEvidence<'a> {
         )
     }
 
-    /// FREE: the candidate may be primary now.
+    /// Checks the candidate eligibility rule (D4): `candidate` must be allowed to be primary, and
+    /// must itself have acknowledged the open fence. Otherwise an instance could be promoted while
+    /// it still obeys an older command.
     ///
     /// # Errors
-    /// What is in the way.
+    /// Returns the reason why the candidate cannot be promoted now.
     pub fn check_eligible(&self, candidate: &InstanceName) -> Result<(), Reason> {
         check_promotable(self.spec, self.role, candidate)?;
         self.check_no_running_hook(candidate)?;
@@ -516,14 +574,16 @@ impl<'a> FailoverEvidence<'a> {
                 Err(reason!(position_before_restart, candidate))
             }
             FenceAckKind::Resigned if was_holder => Ok(()),
-            // It holds its own writes wherever they end, as long as its disk is there.
+            // The old primary needs no reported position, because it has all of its own writes as
+            // long as it still has its data directory.
             FenceAckKind::Stopped if was_holder && self.has_data(candidate) => Ok(()),
             proof => Err(reason!(receipt_without_position, candidate, proof)),
         }
     }
 }
 
-/// Whether an instance may be primary at all.
+/// Checks that `candidate` can be a primary at all: the declaration allows it, its agent has
+/// reported at least once, and it is not quarantined.
 pub fn check_promotable(
     spec: &ServiceSpec,
     role: &ServiceRole,
@@ -537,7 +597,8 @@ pub fn check_promotable(
     }
 }
 
-/// Whether the declaration lets an instance be primary.
+/// Checks that the service declaration allows `candidate` to be primary: it is declared, its
+/// priority is not zero, and it is in one of the `primary_regions`.
 pub(super) fn check_declared_promotable(
     spec: &ServiceSpec,
     candidate: &InstanceName,
@@ -555,9 +616,13 @@ pub(super) fn check_declared_promotable(
     Ok(())
 }
 
-/// What keeps recruits from proving that `own` holds what was acknowledged under a set. A receipt
-/// without a position, as that of an instance that is down, says that it acknowledges nothing, and
-/// not what it holds.
+/// Returns the reason why the candidate, whose WAL ends at `own`, is not proven to have every
+/// commit acknowledged by the synchronous standbys in `set`. Returns `None` if it is proven.
+///
+/// The proof needs final WAL positions from so many members that at least one of them has each
+/// commit, and the candidate must reach all of those positions. A fence acknowledgement without a
+/// position, such as that of a server that is down, does not count. It shows that the member
+/// acknowledges no more commits, but not which commits it has.
 fn completeness_gap(
     set: &SyncSet,
     (role, fence): (&ServiceRole, &Fence),

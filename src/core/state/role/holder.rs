@@ -1,11 +1,14 @@
-//! What the holder of a role said last (protocol.md C4), and the policies it has not taken up yet (C7).
+//! Stores the last lease renewal of each service's primary (the lease holder), and the replaced
+//! policies that the primary may still be following.
 //!
-//! This is a table of its own, because a row changes with each renewal: watchers are not told, and
-//! the role's row stands. It does not decide which instance is the holder.
+//! Fencing proofs and data loss bounds are computed from these rows, so that they never depend on
+//! what one Raft leader remembers. See the logged lease expiry rule (C4) and the safer policy rule
+//! (C7). The rows have their own table because they change with every renewal, which should neither
+//! rewrite the role row nor notify watchers. They do not decide which instance is the primary.
 //!
-//! What a holder said stays here when its session ends, until the next holder *acts*. A holder that
-//! never confirmed its grant wrote nothing (C8), so what could be lost is still what the holder
-//! before it had.
+//! A renewal stays here after its session ends, until the next primary confirms its grant. Under
+//! the grant confirmation rule (C8), a primary that never confirmed has written nothing, so the
+//! data at risk is still that of the primary before it.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -23,82 +26,94 @@ use crate::state::session::SessionRow;
 use crate::state::version::{REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL};
 use crate::time::Micros;
 
-/// So many of the newest watermarks are never thinned: the usual loss bound needs each of them.
+/// Number of newest watermarks (timestamped WAL positions of the primary) that are never thinned
+/// out, because the loss bound of a standby with ordinary lag needs all of them.
 pub(super) const DENSE_WATERMARKS: usize = MAX_WATERMARKS / 2;
-/// Watermarks reach this far back. The loss of a standby that is further behind is unknown.
+/// How far back the primary's timestamped WAL positions are kept. For a standby that lags by more
+/// than this, the possible data loss is unknown.
 const WATERMARK_RETENTION: Micros = Micros::from_ms(3_600_000);
 
-/// What is known of a service's holder beside the role's row.
+/// What the Raft log knows from the lease renewals of a service's primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HolderRow {
-    /// The last committed renewal that carried a report; `None`: there was none, or one without a
-    /// report came after it.
+    /// The last committed lease renewal. `None` if there has been no renewal, or if the last one
+    /// carried no report.
     #[n(0)]
     pub renewal: Option<LastRenewal>,
-    /// Policies of before, which a holder may still act by; the oldest first.
+    /// Replaced policies that the primary may still be following, oldest first.
     #[n(1)]
     pub former: Vec<FormerPolicy>,
 }
 
-/// A policy that was replaced and may still be in force at the holder.
+/// A policy that has been replaced, but that the primary may still be following because it has not
+/// confirmed the new one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FormerPolicy {
-    /// The revision that replaced it: a holder that names this one, or a later one, is done with it.
+    /// Revision at which the policy was replaced. The policy stops applying once a lease renewal
+    /// from the primary reports this policy revision or a later one.
     #[n(0)]
     pub until: Revision,
-    /// As it was.
+    /// The policy as it was before the change.
     #[n(1)]
     pub policy: Policy,
 }
 
-/// The last committed renewal of a holder.
+/// The last committed lease renewal of a primary, with the WAL positions collected from its earlier
+/// renewals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LastRenewal {
-    /// Whose.
+    /// The primary that sent the renewal.
     #[n(0)]
     pub instance: InstanceName,
-    /// Under which epoch.
+    /// The epoch in which the instance was primary.
     #[n(1)]
     pub epoch: Epoch,
-    /// Over which session.
+    /// The session that was renewed.
     #[n(2)]
     pub session: SessionId,
-    /// Its number.
+    /// Sequence number of the renewal within its session.
     #[n(3)]
     pub number: RenewalNumber,
-    /// The longest ttl that any renewal of this epoch has named, in milliseconds: its deadlines only
-    /// rise (docs/adr/0010).
+    /// The longest lease TTL of any renewal in this epoch, in milliseconds. The longest one counts
+    /// because the primary's deadline never moves earlier within an epoch (docs/adr/0010).
     #[n(4)]
     pub ttl_ms: u64,
-    /// What it said.
+    /// The state that the primary reported with the renewal.
     #[n(5)]
     pub report: HolderReport,
-    /// Watermarks of this epoch and this boot of its machine, the oldest first; both fields rise.
+    /// Timestamped WAL positions that the primary reported in this epoch and since its host last
+    /// booted, oldest first. Neither the position nor the time ever decreases.
     #[n(6)]
     pub marks: Vec<Watermark>,
-    /// When its last process had ended, as its receipt said.
+    /// The time at which the primary's last process exited, according to its fence acknowledgement.
+    /// `None` if it has not reported one.
     #[n(7)]
     pub stopped: Option<StopInstant>,
-    /// By when it was out, once the next epoch was granted. `None`: that is not known.
+    /// The time, on this primary's clock, by which it had stopped acknowledging commits. It is set
+    /// when the next primary is chosen. `None` if unknown.
     #[n(8)]
     pub out_by: Option<HolderInstant>,
 }
 
 impl HolderRow {
-    /// The policy that binds (C7): a change is in force for safety only when the holder has named its
-    /// revision in a renewal; until then each rule is the safer of both.
+    /// Returns the policy that safety decisions must use. Under the safer policy rule (C7), each
+    /// setting takes its safer value from the old and new policies until a lease renewal shows that
+    /// the primary has the new one. Otherwise a relaxed limit could be applied to a primary that
+    /// never received it.
     pub fn policy_in_force(&self, declared: &Policy) -> Policy {
         self.former.iter().fold(declared.clone(), |binds, former| binds.safer(&former.policy))
     }
 }
 
-/// Whether the cluster has the level for any of this.
+/// Returns true if the cluster's feature level is high enough to store the reports that come with
+/// lease renewals.
 pub(in crate::state) fn stores_renewals(tx: &Transaction<'_>) -> bool {
     tx.tables().cluster().feature_level >= RENEWAL_REPORTS_LEVEL
 }
 
-/// A renewal of the lease of `service` was taken. One that does not name the grant is of a holder that
-/// does not act yet (C8).
+/// Stores an accepted lease renewal of the primary of `service`, and withdraws approval requests
+/// that the renewal makes obsolete. A renewal that does not refer to the current grant is not
+/// stored, because under the grant confirmation rule (C8) its sender is not acting as primary yet.
 pub(in crate::state) fn record_renewal(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
@@ -115,7 +130,8 @@ pub(in crate::state) fn record_renewal(
     let Some(holder) = role.holder.as_ref().filter(|_| named) else { return };
     let old = rows.holders().get(service);
     let Some(report) = report else {
-        // The last one says nothing, so nothing is known (C4).
+        // Forget the previous report, because it may no longer be true. Under the logged lease
+        // expiry rule (C4), only the last committed renewal counts.
         if let Some(old) = old.filter(|old| old.renewal.is_some()) {
             let row = HolderRow { renewal: None, former: old.former.clone() };
             tx.set_holder(service, Some(row));
@@ -141,6 +157,8 @@ pub(in crate::state) fn record_renewal(
     }
 }
 
+/// Builds the record of a new renewal. It inherits the longest TTL from `before` if the primary and
+/// the epoch are the same, and also the watermarks if the host has not rebooted.
 fn build_last_renewal(
     role: &ServiceRole,
     holder: &InstanceName,
@@ -168,8 +186,9 @@ fn build_last_renewal(
     }
 }
 
-/// Takes a mark in. The same end, seen later, is the newer watermark of the two; one that goes back
-/// says nothing that may be believed.
+/// Appends a timestamped WAL position to `marks`. If the position has not advanced, the new sample
+/// replaces the last one. A sample whose position or time goes backwards cannot be trusted, and is
+/// ignored.
 fn push_watermark(marks: &mut Vec<Watermark>, mark: Watermark) {
     if let Some(last) = marks.last_mut() {
         if !mark.at.covers(&last.at) || mark.sampled < last.sampled {
@@ -186,8 +205,11 @@ fn push_watermark(marks: &mut Vec<Watermark>, mark: Watermark) {
     marks.push(mark);
 }
 
-/// Makes room for the next mark. It takes out the one whose absence makes a bound least wider, relative to
-/// that bound. So the gaps grow with their age, and a standby that is minutes behind still holds a mark.
+/// Removes one watermark from a full list, to free space for the next one.
+///
+/// It removes the watermark whose absence widens a loss bound by the smallest factor, or the oldest
+/// one once the list spans `WATERMARK_RETENTION` without it. The gaps therefore grow with age, and
+/// a standby that lags by minutes can still be matched to a watermark.
 fn thin_watermarks(marks: &mut Vec<Watermark>) {
     let Some(now) = marks.last().filter(|_| marks.len() >= MAX_WATERMARKS).map(|it| it.sampled)
     else {
@@ -200,7 +222,7 @@ fn thin_watermarks(marks: &mut Vec<Watermark>) {
     marks.remove(at);
 }
 
-/// The holder's receipt said when its last process had ended.
+/// Records when the primary's last process exited, as reported in its fence acknowledgement.
 pub(super) fn record_stop_time(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
@@ -211,7 +233,8 @@ pub(super) fn record_stop_time(
         return;
     };
     let Some(last) = &old.renewal else { return };
-    // An end of another boot than that of the renewals is on another clock.
+    // Ignore a stop time from another boot of the host, because it cannot be compared with the
+    // clock readings in the renewals.
     let of_it = last.epoch == role.epoch
         && role.holder.as_ref() == Some(&last.instance)
         && last.report.boot == stopped.boot;
@@ -222,7 +245,10 @@ pub(super) fn record_stop_time(
     }
 }
 
-/// An instance has a new disk. Its receipt says nothing about the host that was a witness (K8, H8).
+/// Removes `instance` from the witness standbys listed in the primary's last renewal, because the
+/// instance now has a new disk. A fence acknowledgement from the new disk proves nothing about the
+/// original host, which may still be confirming the primary's commits. See the witness fencing rule
+/// (K8) and the recovery point bound (H8).
 pub(super) fn remove_witness(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
@@ -237,7 +263,8 @@ pub(super) fn remove_witness(
     }
 }
 
-/// The next epoch is granted: by when the old holder was out, of one that ever acted.
+/// Records the time by which the primary of epoch `former` was fenced, when its successor is
+/// chosen. Does nothing if that primary never stored a renewal.
 pub(super) fn record_fenced_time(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
@@ -252,7 +279,8 @@ pub(super) fn record_fenced_time(
     }
 }
 
-/// A policy is replaced at this revision: a holder may go on by it (C7).
+/// Remembers a policy that the current log entry replaces. Under the safer policy rule (C7), it
+/// still counts until the primary confirms the new policy.
 pub(in crate::state) fn record_replaced_policy(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
@@ -266,7 +294,8 @@ pub(in crate::state) fn record_replaced_policy(
     let mut row = old.map(|row| HolderRow::clone(row)).unwrap_or_default();
     row.former.push(FormerPolicy { until: tx.revision, policy });
     if row.former.len() > MAX_FORMER_POLICIES {
-        // Two become one that is as careful as both.
+        // To keep the list bounded, merge the two oldest policies into one that has the safer value
+        // of each setting.
         let oldest = row.former.remove(0);
         if let Some(next) = row.former.first_mut() {
             next.policy = next.policy.safer(&oldest.policy);

@@ -1,4 +1,8 @@
-//! The first grant among servers behind a driver whose data cannot be compared (protocol.md N16).
+//! Chooses the first primary of a driver-managed database when it is unknown which server has the
+//! newest data.
+//!
+//! The other servers copy the primary, so a wrong choice would wipe newer data. The incomparable
+//! servers rule (N16) therefore turns the choice into a failover, which normally needs an approval.
 
 use super::grant_checks::FailoverEvidence;
 use super::{fence, first_grant, load_role};
@@ -15,11 +19,15 @@ use crate::state::describe::truncate_reason;
 use crate::state::journal::Transaction;
 use crate::state::version::EVIDENCE_LEVEL;
 
-/// The verdict of the failover that N16 opens.
+/// The cause shown for a failover that was opened because the servers' replication positions cannot
+/// be compared.
 const POSITIONS_UNKNOWN: &str = "PositionsUnknown";
 
 impl FailoverEvidence<'_> {
-    /// N16: why a first grant to `candidate` could discard newer data.
+    /// Returns the reason why making `candidate` the first primary of a driver-managed database
+    /// could discard newer data, or `None` if it cannot. The possible reasons are an unknown
+    /// replication position and, after a restore of the coordinators, a missing former primary or
+    /// only empty servers. See the incomparable servers rule (N16).
     pub fn incomparable_reason(&self, candidate: &InstanceName) -> Option<Reason> {
         let own = self.role.instances.get(candidate)?.data?;
         let is_compared = self.spec.engine == EngineKind::Driver && !own.out_of_recovery;
@@ -45,9 +53,12 @@ impl FailoverEvidence<'_> {
     }
 }
 
-/// The first grant. N16: if the servers' data cannot be compared, the same entry opens a failover, so that
-/// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs
-/// an approval unless the policy accepts any loss. An operator can also choose another candidate in it.
+/// Handles the `GrantFirst` command, which makes `candidate` the first primary of a service.
+///
+/// If the servers' data cannot be compared, the incomparable servers rule (N16) applies: the same
+/// log entry also opens a failover, so that `candidate` is never told to act as primary under this
+/// grant. That failover has no loss bound, and therefore needs an approval unless the policy
+/// accepts any loss. An operator can also choose another candidate for it.
 pub(super) fn grant_first(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

@@ -1,4 +1,9 @@
-//! What must be true of a role and its operations (protocol.md D), whatever the handlers do.
+//! Checks the invariants of a service's role row and its operations, independently of the command
+//! handlers.
+//!
+//! The checks catch a handler bug that would, for example, lower an epoch, reuse a timeline, tell
+//! two instances to be primary, or promote a candidate without proofs. Some compare the row before
+//! and after a log entry, and the others examine only the current row.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +17,9 @@ use crate::spec::{ServiceSpec, TopologyKind};
 use crate::state::invariants::{InvariantViolation, require};
 use crate::state::tables::Tables;
 
-/// What an entry may make of a role: S3 and S6.
+/// Checks how one log entry has changed a role row. Epochs, timelines and start counters must never
+/// decrease, and a new primary needs a new epoch with recorded proofs. See the monotonic epoch rule
+/// (S3) and the proven promotion rule (S6).
 pub(in crate::state) fn check_transition(
     tables: &Tables,
     name: &ServiceName,
@@ -52,7 +59,9 @@ pub(in crate::state) fn check_transition(
     Ok(())
 }
 
-/// S6: a grant leaves its proofs in its operation.
+/// Checks that the operation that chose a new primary has recorded both proofs: that the old
+/// primary is fenced, and that the candidate has every acknowledged commit. See the proven
+/// promotion rule (S6).
 fn check_grant_proofs(
     tables: &Tables,
     name: &ServiceName,
@@ -71,7 +80,8 @@ fn check_grant_proofs(
     require(proven, reason!(broken_grant_without_proofs), at)
 }
 
-/// What must be true of a role as it stands.
+/// Checks that a service's current role row is consistent with itself, the service declaration, the
+/// sessions and the operations.
 pub(in crate::state) fn check_role(
     tables: &Tables,
     name: &ServiceName,
@@ -176,7 +186,8 @@ fn check_lease(
 ) -> Result<(), InvariantViolation> {
     let at = || format!("role of {name}");
     let Some(holder) = &role.holder else {
-        // G1: the fence of a former primary has no holder.
+        // Without a primary, a fence can be open only under the missing former primary rule (G1).
+        // Such a fence always uses an epoch that is recorded as unused.
         let unused = tables.outs().get(name).and_then(|row| row.unused_epochs.as_ref());
         let is_unused = unused.is_some_and(|all| all.contains(&role.epoch));
         let has_rows = match role.fence {

@@ -1,12 +1,16 @@
-//! The way back for data in quarantine, when no other copy is left (protocol.md B3b).
+//! Lets an operator promote quarantined data when no other copy is available, following the last
+//! copy recovery rule (B3b).
 //!
 //! ```text
-//! quarantined ── a start under an operator's fence ──> in doubt ── a new set is covered ──> sound
-//!      └───────────── the failover is aborted ────────────┘
+//! quarantined ── agent starts during an operator's failover ──> in doubt ── data is replicated ──> trusted
+//!      └──────────────── the failover is aborted ──────────────────┘
 //! ```
-//! An instance in doubt may run on an old image, and its original may run elsewhere. So its receipt never
-//! enters the fence, where OUT and COMPLETE would read it. It only names the end of the WAL, for the
-//! approval that each grant to this instance needs.
+//!
+//! An instance that is *in doubt* may be running on an old disk image, while its original still
+//! runs elsewhere. Its fence acknowledgement is therefore stored apart from the others, and proves
+//! neither that the old primary has stopped nor that a candidate has every commit. It only supplies
+//! the WAL position for the approval that every promotion of this instance needs. The doubt ends
+//! once the new primary has replicated its data to its synchronous standbys.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +32,8 @@ use crate::state::session::SessionRow;
 use crate::state::version::LAST_COPY_LEVEL;
 
 impl ReplicatedState {
-    /// Whether `regent failover` would ask for the promotion of data that is in quarantine.
+    /// Returns true if only quarantined data is left to promote, so that `regent failover` would
+    /// request approval to promote it.
     pub fn is_down_to_last_copy(&self, name: &ServiceName) -> bool {
         let rows = self.services().get(name).zip(self.roles().get(name));
         self.feature_level() >= LAST_COPY_LEVEL
@@ -36,7 +41,9 @@ impl ReplicatedState {
     }
 }
 
-/// Whether an instance is in quarantine or in doubt, and no other one that could be primary is connected.
+/// Returns true if some instance has data that is quarantined or not yet trusted again, and no
+/// trusted instance that could be primary is connected. Always false for a service that has no
+/// primary on record.
 fn has_only_suspect_data(
     spec: &ServiceSpec,
     role: &ServiceRole,
@@ -48,7 +55,8 @@ fn has_only_suspect_data(
     let could_lead = |(name, row): (&InstanceName, &InstanceRow)| {
         sessions.contains_key(&row.session)
             && spec.instance(name).is_some_and(|one| spec.can_be_primary(one))
-            // The row of an instance that has cloned itself since its start names no data.
+            // An instance that was cloned after its agent started has no data recorded in its row.
+            // Being a synchronous standby shows that it has data.
             && (row.data.is_some() || role.is_sync_member(name))
     };
     let (suspects, sound): (Vec<_>, Vec<_>) =
@@ -56,7 +64,8 @@ fn has_only_suspect_data(
     role.holder.is_some() && !suspects.is_empty() && !sound.into_iter().any(could_lead)
 }
 
-/// Whether this request is an operator's failover of a service that has only such data.
+/// Returns true if the command is an operator's failover of a service that has only quarantined
+/// data left to promote.
 pub(super) fn applies_to(tx: &Transaction<'_>, name: &ServiceName, kind: &FenceKind) -> bool {
     let rows = tx.tables();
     let found = rows.services().get(name).zip(rows.roles().get(name));
@@ -66,7 +75,9 @@ pub(super) fn applies_to(tx: &Transaction<'_>, name: &ServiceName, kind: &FenceK
         && found.is_some_and(|(it, role)| has_only_suspect_data(&it.spec, role, rows.sessions()))
 }
 
-/// Opens a fence that admits, or makes the open one admit. An earlier request for approval ends.
+/// Starts an operator's failover to quarantined data. It opens a fence, or reuses the open one, and
+/// lets quarantined instances start under that fence. Any earlier approval request of the operation
+/// is discarded.
 pub(super) fn open(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -103,7 +114,8 @@ pub(super) fn open(
     (open.kind, open.admits) = (kind.clone(), Some(tx.revision));
     let key = (name.clone(), open.operation);
     let row = tx.tables().operations().get(&key).map(|row| {
-        // H1: this operator is the requester from now on.
+        // This operator becomes the requester of the failover. With `two_person`, the distinct
+        // approvers rule (H1) then keeps the same operator from approving it.
         let (by, reason) = (tx.principal.to_string(), reason.clone());
         clear_approval_request(tx, RoleOperation { kind, by, reason, ..RoleOperation::clone(row) })
     });
@@ -113,6 +125,8 @@ pub(super) fn open(
     Ok(Reply::Done { revision: tx.revision })
 }
 
+/// Returns the operation without its approval request, moved from the `Approval` phase back to
+/// `Fence` if its history has space.
 pub(super) fn clear_approval_request(
     tx: &Transaction<'_>,
     mut row: RoleOperation,
@@ -124,7 +138,9 @@ pub(super) fn clear_approval_request(
     row
 }
 
-/// Puts an admitted start under the open fence. An approval for its former disk is void.
+/// Lets an instance that would be quarantined take part in the open failover, and marks its data as
+/// untrusted. An existing approval request for this instance is discarded, because it was about the
+/// data on the instance's previous disk.
 pub(super) fn admit(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

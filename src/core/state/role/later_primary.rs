@@ -1,8 +1,11 @@
-//! A primary that the restored log does not know (protocol.md G4).
+//! Detects instances that may have become primary after the backup from which the coordinators were
+//! restored.
 //!
-//! The old coordinators may have failed over after the state from which the log was restored. The first
-//! grant notices that by comparing the data of all instances, so it cannot notice it if the later primary
-//! was removed from the declaration, or replaced by another disk.
+//! The old coordinators may have run a failover that the restored Raft log does not contain. Regent
+//! normally notices this when it compares the data of all instances to choose the first primary.
+//! That comparison misses a later primary that was removed from the declaration or got another
+//! disk, and the older primary would then restart without the newer commits. The possible later
+//! primary rule (G4) requires an approval in that case.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +15,9 @@ use crate::id::{Epoch, InstanceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::spec::{EngineKind, ReplicationMode, ServiceSpec, TooFewSync};
 
-/// The value of [`FormerPrimary::promotable`] for this declaration.
+/// Maps each instance that may become primary to the standbys of which at least one would have each
+/// of its commits. The set is empty if commits can complete without a standby. The result is stored
+/// in `FormerPrimary::promotable`.
 pub(super) fn promotable_instances(
     spec: &ServiceSpec,
 ) -> BTreeMap<InstanceName, BTreeSet<InstanceName>> {
@@ -26,15 +31,17 @@ pub(super) fn promotable_instances(
 }
 
 impl FormerPrimary {
-    /// The disk that an instance had under this primary.
+    /// Returns the id of the disk that the instance `name` had while this former primary was
+    /// running, or `None` if no disk was recorded.
     pub(super) fn disk_of(&self, name: &InstanceName) -> Option<u64> {
         if *name == self.instance { Some(self.disk) } else { self.standby_disks.get(name).copied() }
     }
 }
 
 impl<'a> FailoverEvidence<'a> {
-    /// The instances that may have acknowledged commits as a later primary, without any trace in the data
-    /// that the reporting instances have. The last known primary is not among them, because G1 covers it.
+    /// Returns the instances that may have become primary after the restored backup, and
+    /// acknowledged commits of which the reporting instances have no trace. The last known primary
+    /// is excluded, because the missing former primary rule (G1) handles it.
     pub fn possible_later_primaries(&self) -> Vec<&'a InstanceName> {
         let former = self.former_primary().filter(|_| !leaves_out(Mutant::LaterPrimaryAsks));
         let Some(former) = former
@@ -46,14 +53,16 @@ impl<'a> FailoverEvidence<'a> {
             let row = self.role.instances.get(name).filter(|row| row.data.is_some());
             row.is_some_and(|row| former.disk_of(name).is_none_or(|disk| disk == row.disk))
         };
-        // An operator who starts again without any of the former data has chosen that.
+        // If no instance has data from any earlier epoch, the operator has deliberately started
+        // afresh, and there is nothing to protect.
         if self.highest_data_epoch() <= Some(Epoch::NONE) {
             return Vec::new();
         }
         let last_known = self.last_known_primary().map(|known| &known.instance);
         let possible = former.promotable.iter().filter(|(name, standbys)| {
             let would_show = !standbys.is_empty() && standbys.iter().all(is_original);
-            // A primary's data on another disk may be an old copy, which would win over newer standbys.
+            // A primary's data directory on a different disk stays suspect. It may be an old copy,
+            // which would be preferred over standbys with newer data.
             let data = self.role.instances.get(*name).and_then(|row| row.data);
             let is_primary = data.is_some_and(|it| it.out_of_recovery);
             !is_original(name) && (!would_show || is_primary) && Some(*name) != last_known
@@ -61,8 +70,11 @@ impl<'a> FailoverEvidence<'a> {
         possible.map(|(name, _)| name).collect()
     }
 
-    /// The record of a later primary that reports from its original disk. The fence turns its data into a
-    /// standby's, so without this record it would afterwards count as a primary that does not report.
+    /// Builds a `FormerPrimary` record for an instance that became primary after the restored
+    /// backup and now reports from its original disk. Returns `None` if there is no such instance.
+    ///
+    /// The fence turns that instance into a standby. Without this record, Regent would afterwards
+    /// conclude that the latest primary is missing.
     pub(super) fn later_primary_record(&self) -> Option<FormerPrimary> {
         let (former, instance) = (self.former_primary()?, self.returned_primary()?);
         let disk = self.role.instances.get(instance)?.disk;

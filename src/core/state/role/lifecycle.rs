@@ -1,8 +1,9 @@
-//! What the rest of the state does to roles: sessions end, services change and go, the cluster
-//! begins a new life.
+//! Updates a service's role row when other state changes: a session ends, the service is redeclared
+//! or deleted, or a new cluster incarnation begins. It also rejects declarations and deletions that
+//! would be unsafe for the current primary.
 //!
-//! The end of a session is written even while its service stands still in quarantine: a lease that
-//! names a session which is gone would be a lie.
+//! The end of a session is recorded even while the service is quarantined, because a lease must
+//! never refer to a session that no longer exists.
 
 use std::collections::BTreeSet;
 
@@ -20,10 +21,11 @@ use crate::state::legacy::sentences::reason_at_level;
 use crate::state::session::SessionEndCause;
 use crate::state::tables::Tables;
 
-/// A session ends; if it is the lease of a role, so does the lease.
+/// Ends a primary's lease if the session `id`, which is ending, carries that lease.
 ///
-/// Only an expiry waited for the ttl, and so says with the fencer's means that the holder has stopped.
-/// A client that closes its session, or never took it up, says no such thing: it counts as weak.
+/// Only an expiry can show that the primary has stopped, because only then has the TTL passed after
+/// which the fencer kills the server. If the client closed the session or never used it, the lease
+/// end is recorded as `Armed::Weak`, which proves nothing.
 pub(in crate::state) fn session_ended(
     tx: &mut Transaction<'_>,
     id: SessionId,
@@ -53,8 +55,10 @@ pub(in crate::state) fn session_ended(
     );
 }
 
-/// Whether the last committed renewal of this epoch said that its fencer holds what it guards (C4).
-/// Before a cluster keeps what renewals say, the start of the agent has said it.
+/// Returns true if the last committed renewal of this epoch reported that the fencer is guaranteed
+/// to kill the server when the lease expires. See the logged lease expiry rule (C4). Also returns
+/// true at feature levels that store no renewal reports, where the caller relies on the report from
+/// the agent's start.
 fn renewal_reported_armed(tx: &Transaction<'_>, name: &ServiceName, role: &ServiceRole) -> bool {
     let row = tx.tables().holders().get(name);
     let last = row.and_then(|row| row.renewal.as_ref());
@@ -63,10 +67,13 @@ fn renewal_reported_armed(tx: &Transaction<'_>, name: &ServiceName, role: &Servi
         || own.is_some_and(|last| last.report.armed == FencerGuarantee::Armed)
 }
 
-/// A new life of the cluster (G): what is running where is not known any more. Epochs stay, because
-/// they may never go back, and so do pauses. Boot counters and pledges go: those of a backup say
-/// nothing about disks that went on. The first grant of the new life compares what all hold.
-/// `held_ms` is the ttl for which the new life grants nothing.
+/// Resets all role rows for a new cluster incarnation, such as after a restore of the coordinators,
+/// when the Raft log no longer knows what runs where.
+///
+/// Epochs and timelines are kept because they must never decrease, and pauses are kept too. Start
+/// counters and recorded promises are dropped, because the instances have moved on since the
+/// backup. The next primary is then chosen by comparing the data of all instances. `held_ms` is the
+/// time for which the new incarnation grants nothing, so that old leases can expire.
 pub(in crate::state) fn reset_for_new_incarnation(tx: &mut Transaction<'_>, held_ms: u64) {
     let rows = tx.tables();
     let remembered = |name: &ServiceName| {
@@ -128,7 +135,8 @@ fn in_use(what: &str, name: &str, by: Reason) -> Rejection {
     Rejection::InUse { what: what.to_owned(), name: name.to_owned(), by }
 }
 
-/// Whether the role allows a service to be declared so.
+/// Rejects a new service declaration that conflicts with the current role row. For example, it must
+/// not change the mode while there is a primary, or remove the primary or a synchronous standby.
 pub(in crate::state) fn check_spec_change(
     rows: &Tables,
     spec: &ServiceSpec,
@@ -144,7 +152,8 @@ pub(in crate::state) fn check_spec_change(
         if spec.topology != TopologyKind::ActivePassive {
             return Err(in_use("service", name, reason!(has_primary, holder)));
         }
-        // If the primary crashed there, nothing could be promoted that has everything.
+        // The primary's region must remain allowed for primaries. Otherwise, if the primary
+        // crashed, no instance that has all of its commits could be promoted.
         let region = spec.instance(holder).map(|one| &one.locality.region);
         if let Some(region) = region.filter(|it| spec.policy.placement.region_rank(it).is_none()) {
             let by = reason!(primary_in_region, holder);
@@ -165,14 +174,17 @@ pub(in crate::state) fn check_spec_change(
     })
 }
 
-/// Instances that may not vanish: the holder, the members of uncovered sets, and under a fence all.
+/// Returns the instances that must not be removed from the declaration: the primary, the standbys
+/// that may have acknowledged commits that a failover must find, and all instances while a fence is
+/// open.
 fn required_instances(role: &ServiceRole) -> BTreeSet<&InstanceName> {
     let members = role.ack_sets.iter().chain(&role.uncovered_sets).flat_map(|set| &set.members);
     let fenced = role.instances.keys().filter(|_| role.fence.is_some());
     role.holder.iter().chain(members).chain(fenced).collect()
 }
 
-/// Takes out the rows of instances that are not declared any more.
+/// Updates the role row for a new service declaration by removing the instances that are no longer
+/// declared. Deletes the whole row if the service is no longer active-passive.
 pub(in crate::state) fn apply_spec_change(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     if spec.topology != TopologyKind::ActivePassive {
         delete_role(tx, &spec.name);
@@ -191,7 +203,8 @@ pub(in crate::state) fn apply_spec_change(tx: &mut Transaction<'_>, spec: &Servi
     }
 }
 
-/// Whether the role allows its service to be deleted.
+/// Rejects the deletion of a service while a failover or switchover is in progress, or while its
+/// primary has a lease.
 pub(in crate::state) fn check_deletion(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -210,7 +223,8 @@ pub(in crate::state) fn check_deletion(
     }
 }
 
-/// The role and the operations of a service go with it.
+/// Deletes a service's role row, together with its operations, stored renewals and fencing
+/// evidence.
 pub(in crate::state) fn delete_role(tx: &mut Transaction<'_>, name: &ServiceName) {
     if !tx.tables().roles().contains_key(name) {
         return;

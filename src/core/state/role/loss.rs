@@ -1,14 +1,21 @@
-//! What a promotion could lose (protocol.md H), from the log alone.
+//! Computes how much acknowledged data the promotion of a candidate could lose, using only the Raft
+//! log.
+//!
+//! The primary's lease renewals carry *watermarks*, which are WAL positions with the time at which
+//! they were sampled. The loss in milliseconds runs from the newest watermark that the candidate
+//! has to the time by which the old primary was fenced:
 //!
 //! ```text
-//! holder's clock  ──sampled w──────sampled w'──sent n──────────────── out ──>
-//!                       │              │         └── ttl·(1−rho) ────┘
-//!                  candidate holds w,  not w'
-//!                       └───────────── ms: what was acknowledged in between ──┘
+//! primary's clock ──watermark 1────watermark 2────last renewal sent──────────fenced──>
+//!                        │              │                 └─── ttl·(1−drift) ──┘
+//!                  candidate has    candidate lacks
+//!                        └────── commits in this interval may be lost ─────────┘
 //! ```
-//! Both instants are of the holder's own clock, so that no way of a message makes the figure too
-//! small. Bytes are what the last watermark says the candidate lacks, and what the measured rate adds
-//! until the holder was out: an estimate.
+//!
+//! Both times come from the primary's own clock, so message delays cannot make the result too
+//! small. The loss in bytes is usually only an estimate: the WAL that the candidate lacks up to the
+//! last watermark, plus what the primary would have written at its measured rate until it was
+//! fenced. The rules are in section H of `docs/internals/protocol.md`.
 
 use super::grant_checks::FailoverEvidence;
 use crate::id::InstanceName;
@@ -27,8 +34,9 @@ use crate::time::Micros;
 use crate::timing::TtlRequest;
 
 impl FailoverEvidence<'_> {
-    /// What promoting `candidate` could lose at most; nothing is known while the old primary is
-    /// neither out nor under a hold limit, because each moment adds to it.
+    /// Returns the most data that promoting `candidate` could lose. A field that is `None` is
+    /// unknown. The loss normally stays unknown while the old primary is neither fenced nor bound
+    /// by a failsafe time limit, because it can keep acknowledging commits.
     pub fn max_loss(&self, candidate: &InstanceName) -> DataLoss {
         if self.engine() == EngineKind::Exec {
             return DataLoss::ZERO;
@@ -37,7 +45,8 @@ impl FailoverEvidence<'_> {
             return DataLoss::default();
         }
         match self.completeness_proof(candidate, DataLoss::default()) {
-            // A policy that accepts any loss has none proved away.
+            // These results do not prove that nothing is lost (the policy may simply accept any
+            // loss), so the bound is computed below.
             Ok(CompletenessProof::WithinBound | CompletenessProof::Approved) | Err(_) => {}
             Ok(CompletenessProof::Recruits) if self.may_lose_unprotected_commits() => {
                 return DataLoss::default();
@@ -50,7 +59,8 @@ impl FailoverEvidence<'_> {
             Ok(CompletenessProof::LastHolder) if self.role.holder.as_ref() != Some(candidate) => {
                 return DataLoss::ZERO;
             }
-            // It holds what the holder holds, and lacks what that was allowed to lack.
+            // The candidate has everything that the current primary has. It lacks only what that
+            // primary was allowed to lose at its own promotion.
             Ok(CompletenessProof::LastHolder | CompletenessProof::HoldsResign) => {
                 return self.outstanding.map_or(DataLoss::ZERO, |outstanding| outstanding.loss);
             }
@@ -62,7 +72,8 @@ impl FailoverEvidence<'_> {
         )
     }
 
-    /// V4: whether this grant loses nothing, if it is a drill's.
+    /// Returns false if the open switchover is a drill and promoting `candidate` could lose data,
+    /// which the lossless drill rule (V4) forbids.
     pub fn is_lossless_if_drill(&self, candidate: &InstanceName) -> bool {
         self.drill.is_none_or(|it| it.down.is_none())
             || self.role.holder.as_ref() == Some(candidate)
@@ -70,7 +81,9 @@ impl FailoverEvidence<'_> {
             || leaves_out(Mutant::DrillLosesNothing)
     }
 
-    /// The least of the `usual` bound and those that witnesses give.
+    /// Tightens the loss bound `usual` with the bounds that witness standbys provide, in failsafe
+    /// mode or under a hard RPO. Those bounds apply only if the candidate has all the WAL of a
+    /// witness.
     fn tighten_with_witnesses(
         &self,
         usual: Option<DataLoss>,
@@ -83,7 +96,8 @@ impl FailoverEvidence<'_> {
             self.can_fence_by_lease_expiry()
                 && self.has_witness_wal(&hold.witnesses, candidate, &candidate_end)
         });
-        // K8: the primary ends with its lease, or a ttl after a write that the candidate has.
+        // Under the witness fencing rule (K8), the primary stops when its lease expires, or one TTL
+        // after a write that the candidate has. The later of the two bounds the loss.
         let by_hold = hold.map(|_| {
             let end = last.report.sent.plus(ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms));
             let by_lease = self.loss_from_primary(last, Some(end), &candidate_end);
@@ -101,11 +115,12 @@ impl FailoverEvidence<'_> {
         })
     }
 
-    /// Whether the loss that a grant names is at least what the log says. Below the level at which
-    /// renewals say anything, there is nothing to compare it with.
+    /// Checks that the loss stated in a proposal (`named`) is at least the loss computed from the
+    /// Raft log. The check always passes at feature levels that store no renewal reports, because
+    /// there is nothing to compare with.
     ///
     /// # Errors
-    /// What the log says.
+    /// Returns a reason that contains the computed loss.
     pub(super) fn check_stated_loss(
         &self,
         candidate: &InstanceName,
@@ -126,24 +141,29 @@ impl FailoverEvidence<'_> {
         Err(reason!(loss_understated, named, possible = must))
     }
 
-    /// What it could lose, in milliseconds, if the holder ended when it was heard last. No proof rests on
-    /// this figure: a holder that is only cut off goes on.
+    /// Estimates the milliseconds of commits that promoting `candidate` would lose, assuming that
+    /// the primary stopped before its next lease renewal was due. Returns `None` if there is no
+    /// estimate. No proof uses this figure, because a primary that is only partitioned keeps
+    /// committing.
     pub fn likely_loss_ms(&self, candidate: &InstanceName) -> Option<u64> {
         self.likely_loss_ms_at(&self.wal_position_of(candidate)?)
     }
 
-    /// The same for a candidate whose WAL reaches to `held`.
+    /// Estimates the milliseconds of commits lost by promoting a candidate whose WAL ends at the
+    /// given position, assuming that the primary stopped before its next lease renewal was due.
     pub(crate) fn likely_loss_ms_at(&self, candidate_end: &Position) -> Option<u64> {
         let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch)?;
         let next = Micros::from_ms(TtlRequest::default_interval_ms(last.ttl_ms));
         let end = last.report.sent.plus(next);
         let likely_ms = self.loss_from_primary(last, Some(end), candidate_end).ms;
-        // The watermarks do not show the time in which commits have waited.
+        // Drop an estimate above the hard RPO. It must include time in which commits were blocked,
+        // which the watermarks do not reveal.
         likely_ms.filter(|ms| self.hard_rpo().is_none_or(|(rpo_ms, _)| *ms <= rpo_ms))
     }
 
-    /// The ceiling that people are shown. Before the fence it is the loss by the time that the holder has
-    /// ended by itself, for a candidate whose WAL reaches to `holds`.
+    /// Returns the maximum data loss to show to approvers. Before the fence is open, it assumes
+    /// that the candidate's WAL ends at `holds`, and that the primary keeps committing until its
+    /// lease or failsafe time limit expires.
     pub(crate) fn loss_for_approvers(
         &self,
         candidate: &InstanceName,
@@ -168,9 +188,12 @@ impl FailoverEvidence<'_> {
         self.tighten_with_witnesses(known(), candidate, holds)
     }
 
-    /// H11: why the loss bound would not allow a failover to `candidate`, whose data reaches to `held`, even
-    /// if the holder stopped before its next renewal. A holder whose agent `is_silent` may not stop before
-    /// its lease ends. `None`: the bound may allow it.
+    /// Returns the reason why a failover to `candidate` would exceed the loss bound even if the
+    /// primary stopped before its next lease renewal, or `None` if the bound may allow it. If the
+    /// primary's agent `is_silent`, the primary is assumed to run until its lease expires.
+    ///
+    /// The stalled primary rule (H11) uses this to avoid killing a running primary for a failover
+    /// that would then wait for approval.
     pub(crate) fn excess_loss_before_fence(
         &self,
         candidate: &InstanceName,
@@ -196,8 +219,11 @@ impl FailoverEvidence<'_> {
             .then(|| self.explain_excess_loss(loss))
     }
 
+    /// Returns the loss bound for `candidate` that follows from the primary's watermarks, or `None`
+    /// if they give no bound.
     fn watermark_loss_bound(&self, candidate: &InstanceName) -> Option<DataLoss> {
-        // The fence refuses renewals, so the end of a hold is known before it has come.
+        // Renewals are rejected while the fence is open, so the time at which failsafe mode will
+        // end is known in advance.
         let hold_end = self.failsafe_end();
         if !self.loss_bound_applies() && hold_end.is_none() {
             return None;
@@ -209,6 +235,8 @@ impl FailoverEvidence<'_> {
         self.total_loss_until(end, &self.wal_position_of(candidate)?)
     }
 
+    /// Returns the total loss for a candidate with the given WAL position, if the last active
+    /// primary stopped committing by `end`. Returns `None` if no renewal is stored.
     fn total_loss_until(
         &self,
         end: Option<HolderInstant>,
@@ -226,7 +254,8 @@ impl FailoverEvidence<'_> {
         Some(own.plus(self.loss_from_earlier_primaries(last, candidate_end)))
     }
 
-    /// The watermarks by which the rate of writing is measured: those that were not thinned.
+    /// Returns the watermarks from which the primary's write rate is measured. These are the newest
+    /// ones, which are never thinned out.
     fn recent_watermarks<'m>(&self, last: &'m LastRenewal) -> &'m [Watermark] {
         let thinned = if self.level < REGIONS_LEVEL {
             0
@@ -234,7 +263,8 @@ impl FailoverEvidence<'_> {
             last.marks.len().saturating_sub(DENSE_WATERMARKS)
         };
         let recent = &last.marks[thinned..];
-        // A primary that was seen before its first commit has a watermark of the former epoch.
+        // A watermark sampled before the primary's first commit still has the previous epoch. Skip
+        // such watermarks, because positions of different epochs cannot be subtracted.
         let epoch = recent
             .last()
             .map(|mark| mark.at.epoch)
@@ -242,21 +272,24 @@ impl FailoverEvidence<'_> {
         &recent[recent.partition_point(|mark| Some(mark.at.epoch) < epoch)..]
     }
 
-    /// What `held` may lack of the writes of one holder. `last` is its last renewal, and it was out
-    /// by `end`.
+    /// Returns how much of one primary's writes a candidate with the given WAL position may lack.
+    /// `last` is that primary's last lease renewal, and `end` is the time by which it was fenced.
     fn loss_from_primary(
         &self,
         last: &LastRenewal,
         end: Option<HolderInstant>,
         candidate_end: &Position,
     ) -> DataLoss {
-        // WAL of a later epoch than these watermarks comes from the history of another holder.
+        // A position in a later epoch belongs to another primary's history, so it does not show
+        // that the candidate has this primary's watermarks.
         let holds =
             |mark: &&Watermark| candidate_end.epoch <= last.epoch && candidate_end.covers(&mark.at);
         let newest = last.marks.iter().rev().find(holds);
         let receipts = self.role.fence.as_ref().map(|fence| &fence.receipts);
         let final_position = receipts.and_then(|receipts| receipts.get(&last.instance));
-        // N5: the position after a restart is not where the holder has stopped.
+        // A driver-managed server may restart with less data than it had. Under the write extent
+        // evidence rule (N5), only the position of a clean shutdown shows how far its writes
+        // reached.
         let is_volatile =
             self.engine() == EngineKind::Driver && !leaves_out(Mutant::EndByResignation);
         let least = if is_volatile { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
@@ -270,8 +303,9 @@ impl FailoverEvidence<'_> {
         }
     }
 
-    /// What `held` may lack beside that: what was acknowledged before the holder of `last` acted, and is
-    /// not covered.
+    /// Returns how much a candidate may lack of the commits of primaries before the one that sent
+    /// `last`. Those commits stay at risk until a new primary has replicated its data to its
+    /// synchronous standbys.
     fn loss_from_earlier_primaries(
         &self,
         last: &LastRenewal,
@@ -279,7 +313,8 @@ impl FailoverEvidence<'_> {
     ) -> DataLoss {
         let Some(outstanding) = self.outstanding else { return DataLoss::ZERO };
         match (last.epoch == self.role.epoch, &outstanding.before[..]) {
-            // It goes on with the history of the holder, and lacks what that lacks.
+            // The candidate has WAL of the current primary's epoch, so it lacks exactly the earlier
+            // commits that this primary lacks.
             (true, _) if candidate_end.epoch >= self.role.epoch => outstanding.loss,
             (true, [before]) => self.loss_from_primary(before, before.out_by, candidate_end),
             (false, []) => DataLoss::ZERO,
@@ -287,12 +322,16 @@ impl FailoverEvidence<'_> {
         }
     }
 
-    /// By when the holder that acted last was out, on its own clock: by its receipt, or by the end of
-    /// what its last renewal could have given it (C1), whichever came first.
+    /// Returns the time, on its own clock, by which the last active primary had stopped
+    /// acknowledging commits, or `None` if that is unknown.
+    ///
+    /// This is the earliest of its reported stop time, the end of its failsafe time limit, and the
+    /// end of its lease under the early holder expiry rule (C1).
     pub(super) fn fenced_time(&self, out: FencingProof) -> Option<HolderInstant> {
         let last = self.last_renewal()?;
         if last.epoch != self.role.epoch {
-            // If the present one never acted, what counts is when the one before it was out.
+            // The last renewal is from an earlier primary. Its fencing time counts only if the
+            // current primary never confirmed its grant, and so wrote nothing.
             return last.out_by.filter(|_| !self.is_grant_confirmed());
         }
         let lasts = ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms);
@@ -304,17 +343,20 @@ impl FailoverEvidence<'_> {
     }
 }
 
-/// Milliseconds, none of them cut off.
+/// Converts to milliseconds, rounding up so that a loss is never understated.
 fn ceil_ms(time: Micros) -> u64 {
     time.0.div_ceil(1_000)
 }
 
-/// WAL up to `end` that is not held; `None` where the two are of different histories.
+/// Returns the number of WAL bytes up to `end` that the candidate lacks, or `None` if the two
+/// positions belong to different epochs.
 fn missing_bytes(end: &Position, candidate_end: &Position) -> Option<u64> {
     (end.epoch == candidate_end.epoch).then(|| end.end.0.saturating_sub(candidate_end.end.0))
 }
 
-/// What is known to be missing, and what was written at the measured rate until `end`.
+/// Estimates the lost WAL bytes: those that the candidate lacks up to the newest watermark, plus
+/// those written at the measured rate from then until `end`. Returns `None` if the watermarks give
+/// no rate or belong to another epoch.
 fn estimate_lost_bytes(
     marks: &[Watermark],
     end: HolderInstant,

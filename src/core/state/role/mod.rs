@@ -1,25 +1,41 @@
-//! The roles table: protocol.md D as `apply` judges it, from the log alone.
+//! The part of the replicated state machine that decides which instance of a service is the
+//! primary.
 //!
-//! A handler checks everything before it writes anything, and writes the role row once, at its end.
-//! `tests/model/role_change/log.rs` is the checked model of these rules; what differs is said where it
-//! does.
+//! A failover or switchover has three steps. First, a log entry opens a *fence*: from then on the
+//! old primary cannot renew its lease, and is told to stop. Second, instances send *fence
+//! acknowledgements*, which are durable statements that they have stopped or have detached from the
+//! old primary. Third, a *grant* makes a candidate the primary under a new epoch. The grant is
+//! rejected unless the Raft log proves that the old primary is fenced, that the candidate has every
+//! acknowledged commit, and that the candidate is eligible. The loss bound or an approval can
+//! excuse missing commits, and an approval can replace the fencing proof.
+//!
+//! Handlers read only replicated state, so every coordinator reaches the same result. A handler
+//! does all its checks before its first write, so that a rejected command changes nothing. The
+//! rules are in section D of `docs/internals/protocol.md`. They are model-checked in
+//! `tests/model/role_change/log.rs`, and differences from that model are noted where they occur.
 //!
 //! # Map
 //!
-//! - [`row`] the rows; [`judge`] OUT, COMPLETE and FREE, `loss` the bound; `invariants` what must be
-//!   true of the rows.
-//! - `start` an agent comes up (B); `first` the first grant (G); [`plan`] a switchover before its
-//!   fence; `fence` opening, cutting, taking over, fetching, closing; `receipt` what instances prove;
-//!   `grant` the next epoch; `set` sync sets and `Covered`; `operation` promotion, phases, approvals,
-//!   pause; `replace` a host that is lost; `last_copy` the way back from quarantine.
-//! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook;
-//!   `witnesses` those by the promises of a renewal.
-//! - `former` the failover from a primary that a restored log has lost track of.
-//! - `outside` a service that follows an outside primary, and its takeover; [`source`] its row.
-//! - [`owed`] what a grant leaves open until its holder has covered its set.
-//! - [`holder`] what the holder's last renewal said, and the policies it has not taken up.
-//! - `life` what the rest of the state does to roles: sessions end, services change, a new life of
-//!   the cluster begins.
+//! - Stored state: `row` defines the rows, `holder` keeps the primary's last lease renewal, and
+//!   `invariants` checks the rows.
+//! - Proofs: `grant_checks` has the three conditions of a grant, and `loss` computes the possible
+//!   data loss. `fencing_evidence` proves fencing by a timeout or a fence hook, and `witnesses` by
+//!   the promises in a lease renewal.
+//! - Startup: `start` validates the start of an agent, and `first_grant` validates the first
+//!   primary.
+//! - Role changes: `plan` prepares a switchover, `fence` opens, advances and aborts a fence,
+//!   `receipt` records fence acknowledgements, and `grant` starts the next epoch. `operation`
+//!   records the promotion, the later phases and pauses.
+//! - Replication: `set` changes the set of synchronous standbys. `outstanding` tracks what stays at
+//!   risk until a new primary has replicated its data to the new set.
+//! - Approvals: `question` creates approval requests, and `vote` records the answers.
+//! - Recovery: `replace` handles a lost host, `last_copy` promotes quarantined data, and
+//!   `check_primary_before_delete` fails over from a primary that a restored Raft log has lost
+//!   track of.
+//! - External primaries: `external_primary` follows and takes over a primary that Regent does not
+//!   manage, and `external_source` defines its row.
+//! - `lifecycle` updates roles when a session ends, a service changes, or a new cluster incarnation
+//!   begins.
 
 pub mod aftermath;
 mod agent_start;
@@ -76,7 +92,7 @@ use crate::state::legacy::sentences::reason_at_level;
 use crate::state::version::REGIONS_LEVEL;
 use crate::state::{OperationKey, extras};
 
-/// Runs a command of a role.
+/// Applies a `RoleCommand` to the service `name` by dispatching it to its handler.
 pub(super) fn run(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -225,7 +241,8 @@ pub(super) fn run(
     }
 }
 
-/// The service, if it can have a role and is not quarantined.
+/// Returns the service, or rejects the command if the service is unknown, quarantined or
+/// active-active. Only an active-passive service has a single primary.
 pub(in crate::state) fn active_passive_service(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -241,7 +258,8 @@ pub(in crate::state) fn active_passive_service(
     })
 }
 
-/// The service and a copy of its role, to be written when all checks are done.
+/// Returns the service and a copy of its role row. The caller changes the copy, and saves it after
+/// all checks have passed.
 fn load_role(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -253,8 +271,8 @@ fn load_role(
     Ok((service, ServiceRole::clone(role)))
 }
 
-/// A role with a primary that may be replaced: the epoch is as the caller saw it, and no fence is
-/// open.
+/// Returns the service, a copy of its role row and the name of its primary. Rejects the command if
+/// the service has no primary, if the current epoch differs from `seen`, or if a fence is open.
 pub(in crate::state) fn load_with_primary(
     tx: &Transaction<'_>,
     name: &ServiceName,
@@ -273,12 +291,14 @@ pub(in crate::state) fn load_with_primary(
     Ok((service, role, holder))
 }
 
+/// Writes the role row, and marks it as changed at the revision of the current log entry.
 fn save_role(tx: &mut Transaction<'_>, name: &ServiceName, mut role: ServiceRole) {
     role.changed = tx.revision;
     tx.set_role(name, Some(role));
 }
 
-/// The open role change, if it is this one.
+/// Returns the service's open fence. Rejects the command unless that fence has the id `fence`, so
+/// that a late command cannot affect a newer failover or switchover.
 fn require_open_fence(role: &ServiceRole, fence: Revision) -> Result<&Fence, Rejection> {
     match &role.fence {
         Some(open) if open.fence == fence => Ok(open),
@@ -307,7 +327,7 @@ fn require_epoch(role: &ServiceRole, got: Epoch) -> Result<(), Rejection> {
     Err(Rejection::EpochStale { have: role.epoch, got })
 }
 
-/// Refuses a principal that speaks for an instance and is not its agent.
+/// Rejects the command unless the caller `by` is the agent of `instance`.
 fn require_agent_of(
     by: &Principal,
     service: &ServiceName,
@@ -324,7 +344,8 @@ fn require_agent_of(
     })
 }
 
-/// Refuses all but the cluster itself.
+/// Rejects the command unless a coordinator proposed it on its own behalf, and not for an operator
+/// or an agent.
 pub(in crate::state) fn require_coordinator(tx: &Transaction<'_>) -> Result<(), Rejection> {
     if tx.principal.role == AccessRole::Node {
         return Ok(());
@@ -332,7 +353,8 @@ pub(in crate::state) fn require_coordinator(tx: &Transaction<'_>) -> Result<(), 
     Err(rule_violation(RoleRule::WrongPhase, reason!(not_the_cluster, by = tx.principal)))
 }
 
-/// Refuses all but the holder's agent and the cluster itself.
+/// Rejects the command unless the service has a primary, and the caller is that primary's agent or
+/// a coordinator.
 fn require_primary_or_coordinator(
     tx: &Transaction<'_>,
     service: &ServiceName,
@@ -350,7 +372,9 @@ fn require_primary_or_coordinator(
     }
 }
 
-/// The row of an operation that exists, with a phase more in its history.
+/// Returns a copy of an operation's row, moved to `phase`. Once the history has `MAX_PHASES`
+/// entries, the repeatable phases `Fence` and `Approval` are rejected, so that the row cannot grow
+/// without limit.
 fn operation_with_phase(
     tx: &Transaction<'_>,
     key: &OperationKey,

@@ -1,4 +1,9 @@
-//! What follows a grant, and what people say: the verified promotion, phases, approvals, pauses.
+//! Handles the steps of a failover or switchover after the new primary is chosen: recording its
+//! verified promotion, and advancing the operation to its final phase.
+//!
+//! It also handles pausing and resuming a service, and the simple form of approval requests, which
+//! one answer decides. Requests with several approvers and further limits are handled in `question`
+//! and `vote`.
 
 use super::grant_checks::FailoverEvidence;
 use super::row::{Approval, ApprovalAnswer, Promotion, RoleOperation, ServicePause, ServiceRole};
@@ -19,7 +24,8 @@ use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
 use crate::state::legacy::sentences::reason_at_level;
 
-/// The canary returned: routes open. Said again after a fence that was given up, it opens them again.
+/// Records that the new primary's test commit succeeded, and opens the write route. The primary
+/// reports this again after an aborted fence, which reopens the route.
 pub(super) fn record_promotion(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -55,7 +61,8 @@ pub(super) fn record_promotion(
         role.promoted = Some(Promotion { timeline, switch, revision: tx.revision });
         role.timeline = role.timeline.max(timeline);
     }
-    // What was closed for a switchover stays closed for it, whatever its primary went through since.
+    // If the write route was closed to prepare a switchover, keep it closed, even if the primary
+    // has restarted since.
     role.routes_open = !is_drained;
     role.confirmed = true;
     let none = reason_at_level(tx.feature_level(), reason!(none));
@@ -72,14 +79,15 @@ pub(super) fn record_promotion(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Whether this operation granted `epoch` and waits for its promotion.
+/// Returns true if the operation chose the primary of `epoch`, and is waiting for that primary's
+/// promotion to be verified.
 fn awaits_promotion(tx: &Transaction<'_>, key: &crate::state::OperationKey, epoch: Epoch) -> bool {
     let row = tx.tables().operations().get(key);
     row.is_some_and(|row| row.phase == RoleChangePhase::Promote && row.epoch == Some(epoch))
 }
 
-/// Promote, Repair, Done: only forward, and only by the cluster. All other phases are begun by the
-/// commands that do what they stand for.
+/// Moves an operation from `Promote` to `Repair`, or from `Repair` to `Done`. Only a coordinator
+/// may do this. Every other phase is entered by the command that performs its work.
 pub(super) fn advance(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -118,14 +126,18 @@ pub(super) fn advance(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// What people are asked.
+/// The contents of a simple approval request, which has no expiry and is decided by a single
+/// answer.
 pub(super) struct SimpleApprovalRequest {
     pub candidate: InstanceName,
     pub loss: DataLoss,
+    /// True if the approval also replaces the proof that the old primary is fenced.
     pub waives_fencing_proof: bool,
     pub question: Reason,
 }
 
+/// Attaches an approval request to the operation of the open fence. An identical unanswered request
+/// is left unchanged.
 pub(super) fn request_approval(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -140,7 +152,8 @@ pub(super) fn request_approval(
     if !service.spec.instances.iter().any(|declared| declared.name == candidate) {
         return Err(not_found("instance", super::instance_path(name, &candidate)));
     }
-    // H: people answer to figures of the log.
+    // The request must not show approvers a smaller data loss than the one computed from the Raft
+    // log.
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
     case.check_stated_loss(&candidate, loss)
         .map_err(|why| rule_violation(RoleRule::LossBound, why))?;
@@ -172,7 +185,8 @@ pub(super) fn request_approval(
     Ok(Reply::Done { revision: id })
 }
 
-/// A denial keeps the fence open: what is proved stays proved, and another question may be asked.
+/// Records the answer to a simple approval request. A denial leaves the fence open, so that the
+/// collected proofs stay valid and another request can follow.
 pub(super) fn record_answer(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -207,6 +221,8 @@ pub(super) fn record_answer(
     Ok(Reply::Done { revision: tx.revision })
 }
 
+/// Pauses or resumes a service. While it is paused, the coordinators start no automatic failover or
+/// switchover.
 pub(super) fn set_paused(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

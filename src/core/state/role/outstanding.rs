@@ -1,15 +1,21 @@
-//! What a grant leaves open until the new primary has passed on what it holds (protocol.md D, H).
+//! Tracks the risks that a failover has accepted, until the new primary has replicated its data to
+//! its own synchronous standbys.
 //!
-//! An approval, or the loss bound, lets one candidate be primary without all that was acknowledged.
-//! That candidate can end before it covers anything, and the next one must not profit from it. So from
-//! [`LOSS_LEVEL`] on a grant forgets nothing: the sets of before stay in C, and this row keeps what the
-//! log knows beside them. Both end when the new set is covered; in lease mode, where nothing is covered,
+//! An approval, or the policy's loss bound, lets one specific candidate become primary although it
+//! lacks some acknowledged commits. That candidate may fail before it replicates anything, and the
+//! next candidate must not inherit the permission. From `LOSS_TRACKING_LEVEL` on, a promotion
+//! therefore forgets nothing: the earlier sets of synchronous standbys stay in `uncovered_sets`,
+//! and `OutstandingRisks` records the accepted loss and any unproven fencing. Both are cleared when
+//! the data has been replicated to the new set. Lease mode has no such set, so they are cleared
 //! when the promotion is verified.
 //!
+//! In this example, primary a fails, and an approval allows b to be promoted without the write w2:
+//!
 //! ```text
-//! a holds w1 w2   b holds w1   c holds nothing       a dies
-//! b is granted by an approval (w2 is lost) ── b dies before it acts ── c: w1 and w2 are lost
-//!                                          └─ b covers its set ─────── c: holds what b holds
+//! a has w1 and w2    b has w1    c has nothing
+//!
+//! b fails before it acts as primary: promoting c loses both w1 and w2
+//! b first replicates to c:           c has everything that b has
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,51 +33,59 @@ use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
 use crate::state::version::{EVIDENCE_LEVEL, LOSS_TRACKING_LEVEL};
 
-/// What the grants since the last covered set have left open.
+/// The data loss and unproven fencing that failovers have accepted since a primary last replicated
+/// all its data to its synchronous standbys. The next failover must take them into account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct OutstandingRisks {
-    /// What the present holder may lack of what was acknowledged before its grant.
+    /// Upper bound on the commits that were acknowledged before the current primary's promotion and
+    /// that this primary may lack.
     #[n(0)]
     pub loss: DataLoss,
-    /// Former primaries whose end nothing has proved: an approval stood in for the proof.
+    /// Former primaries that may still be running, because an approval waived the proof that they
+    /// were fenced.
     #[n(1)]
     pub unproven: BTreeSet<InstanceName>,
-    /// The last renewal of each primary that acted since then, but for the last one that did, whose
-    /// renewal stands in its own row. Of two or more it cannot be told what a candidate lacks.
+    /// The last lease renewal of earlier primaries that were active while these risks were
+    /// outstanding. It excludes the most recently active primary, whose renewal is in `HolderRow`.
+    /// With two or more entries, a candidate's data loss cannot be computed.
     #[n(2)]
     pub before: Vec<LastRenewal>,
-    /// The last primary that acted, if nothing was open when it was replaced: what was acknowledged is on
-    /// its own disk, until another one acts.
+    /// The most recently active primary, if no risks were outstanding when it was replaced. Its
+    /// disk has every acknowledged commit until another instance acts as primary.
     #[n(3)]
     pub whole: Option<CompleteCopy>,
-    /// Where each instance in `unproven` ran, because a receipt from a new host proves nothing about it.
-    /// `None` below [`EVIDENCE_LEVEL`], and if there is no such instance.
+    /// The disk on which each instance in `unproven` ran. A fence acknowledgement from a
+    /// replacement host does not prove that the original has stopped. `None` if `unproven` is empty
+    /// or the feature level is below `EVIDENCE_LEVEL`.
     #[n(4)]
     #[serde(skip)]
     pub unproven_disks: Option<BTreeMap<InstanceName, OldPrimaryDisk>>,
 }
 
-/// An instance that holds everything.
+/// Identifies a former primary's data directory that contains every acknowledged commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct CompleteCopy {
-    /// Which.
+    /// The former primary.
     #[n(0)]
     pub instance: InstanceName,
-    /// Its data then: a clone or a rewind makes another generation.
+    /// Generation of the data directory when the primary was replaced. A clone or a rewind starts a
+    /// new generation, which may lack commits.
     #[n(1)]
     pub generation: u64,
 }
 
-/// As many as have to be told from one.
+/// Maximum length of `OutstandingRisks::before`. Two entries already make the data loss unknown, so
+/// more would add nothing.
 const MAX_EARLIER_RENEWALS: usize = 2;
 
-/// Whether the cluster has the level for it.
+/// Returns true if the cluster's feature level is high enough to record outstanding risks.
 pub(super) fn is_tracking_enabled(rows: &Tables) -> bool {
     rows.cluster().feature_level >= LOSS_TRACKING_LEVEL && !leaves_out(Mutant::LossKept)
 }
 
-/// What a grant to `candidate` by these proofs leaves open, and the sets that stay in C; `None` below the
-/// level of that.
+/// Returns the risks that remain after `candidate` is promoted with these proofs, and the sets of
+/// synchronous standbys that must stay in `uncovered_sets`. Returns `None` below
+/// `LOSS_TRACKING_LEVEL`.
 pub(super) fn risks_after_grant(
     rows: &Tables,
     case: &FailoverEvidence<'_>,
@@ -99,8 +113,9 @@ pub(super) fn risks_after_grant(
         let unproven_disks = Some(disks).filter(|disks| !disks.is_empty());
         let before =
             case.outstanding.map_or_else(Vec::new, |outstanding| outstanding.before.clone());
-        // Sets that ask for the same receipts are one, so that a service whose primaries end one after the
-        // other does not collect them without end.
+        // Sets with the same members and the same `k` need the same fence acknowledgements, so keep
+        // only one of them. Otherwise the list would grow without limit when several primaries fail
+        // in a row.
         let mut known = BTreeSet::new();
         let mut sets: Vec<_> = case.outstanding_sync_sets().into_iter().cloned().collect();
         sets.retain(|set| known.insert((set.members.clone(), set.k)));
@@ -117,7 +132,9 @@ pub(super) fn risks_after_grant(
     })
 }
 
-/// The holder acts for the first time: its renewals take the place of those of the last that did.
+/// Saves `last`, the previous primary's final lease renewal, when a new primary first confirms its
+/// grant. The new primary may accept writes from now on, so the previous primary's disk no longer
+/// counts as a complete copy.
 pub(super) fn record_primary_active(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
@@ -137,7 +154,8 @@ pub(super) fn record_primary_active(
     tx.set_outstanding(service, Some(row));
 }
 
-/// What the holder has is what the service has: nothing of before counts any more.
+/// Clears the service's outstanding risks, because the current primary's data is now authoritative
+/// and earlier losses no longer matter.
 pub(super) fn clear_risks(tx: &mut Transaction<'_>, service: &ServiceName) {
     if tx.tables().outstanding().contains_key(service) {
         tx.set_outstanding(service, None);
@@ -145,7 +163,9 @@ pub(super) fn clear_risks(tx: &mut Transaction<'_>, service: &ServiceName) {
     clear_untrusted_marks(tx, service);
 }
 
-/// No set of before counts any more, so no instance can lack what it acknowledged under one.
+/// Trusts all instances that were admitted from quarantine again. Earlier sets of synchronous
+/// standbys no longer matter, so it is harmless if an instance lacks a commit that it acknowledged
+/// as a member of one.
 pub(super) fn clear_untrusted_marks(tx: &mut Transaction<'_>, name: &ServiceName) {
     let has_doubts = |role: &ServiceRole| role.instances.values().any(|row| row.doubt.is_some());
     if let Some(role) = tx.tables().roles().get(name).filter(|role| has_doubts(role)) {
@@ -156,8 +176,12 @@ pub(super) fn clear_untrusted_marks(tx: &mut Transaction<'_>, name: &ServiceName
 }
 
 impl<'a> FailoverEvidence<'a> {
-    /// C, without the sets of a holder that never acted: nothing was acknowledged under them. Of a first
-    /// grant they are all that is known.
+    /// Returns the sets of synchronous standbys that may hold acknowledged commits which a
+    /// candidate must have.
+    ///
+    /// The sets of a primary that never confirmed its grant are left out, because nothing was
+    /// acknowledged under them. If no earlier sets exist, as after a service's first grant, they
+    /// are returned anyway, because nothing else is known.
     pub fn outstanding_sync_sets(&self) -> Vec<&'a SyncSet> {
         let role = self.role;
         let acted = self.outstanding.is_none() || self.is_grant_confirmed();
@@ -166,12 +190,15 @@ impl<'a> FailoverEvidence<'a> {
         if former.is_empty() { role.uncovered_sets.iter().collect() } else { former }
     }
 
-    /// The primary before the present one, if that never acted and nothing was open then.
+    /// Returns the former primary whose disk has every acknowledged commit. Returns `None` if the
+    /// current primary has confirmed its grant, or if risks were outstanding when the former
+    /// primary was replaced.
     pub fn complete_copy(&self) -> Option<&'a CompleteCopy> {
         self.outstanding?.whole.as_ref().filter(|_| !self.is_grant_confirmed())
     }
 
-    /// The instance that holds everything once the present holder is replaced.
+    /// Returns the instance whose disk will have every acknowledged commit after the current
+    /// primary is replaced, if one is known.
     fn complete_copy_after_failover(&self) -> Option<CompleteCopy> {
         if !self.is_grant_confirmed() {
             return self.complete_copy().cloned();
@@ -181,9 +208,12 @@ impl<'a> FailoverEvidence<'a> {
         Some(CompleteCopy { instance, generation })
     }
 
-    /// Former primaries that may still run: an approval stood in for their end, and they have given no
-    /// receipt of this fence from their own disk since. What they acknowledge needs a set, and those of
-    /// before may be revoked.
+    /// Returns the former primaries that may still acknowledge commits, because an approval waived
+    /// the proof that they were fenced.
+    ///
+    /// A former primary is left out once it has acknowledged the open fence from its original disk.
+    /// All are left out once enough trusted standbys of every earlier set of synchronous standbys
+    /// have detached, because no former primary can then complete a commit.
     pub(super) fn unfenced_former_primaries(
         &self,
     ) -> impl Iterator<Item = &'a InstanceName> + use<'a> {

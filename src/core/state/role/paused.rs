@@ -1,5 +1,8 @@
-//! A primary whose last renewal names a pause (protocol.md E5). Its fencer may have no deadline, so the end
-//! of its lease has stopped nothing, and it may continue in its epoch.
+//! Handles a primary that last renewed its lease while the service was paused for maintenance.
+//!
+//! Under the maintenance pause rule (E5), the fencer of such a primary may have no deadline. The
+//! expiry of its lease therefore does not prove that PostgreSQL has stopped, and the primary may
+//! continue in the same epoch.
 
 use super::fencing_evidence;
 use super::grant_checks::FailoverEvidence;
@@ -11,24 +14,26 @@ use crate::state::journal::Transaction;
 use crate::state::version::EVIDENCE_LEVEL;
 
 impl FailoverEvidence<'_> {
-    /// Whether the holder's last renewal names a pause. That stays true after `regent resume`, until it
-    /// renews.
+    /// Returns true if the primary's last lease renewal reported a maintenance pause. This stays
+    /// true after `regent resume` until the primary renews again.
     pub fn has_renewed_in_pause(&self) -> bool {
         self.last_renewal()
             .is_some_and(|last| last.epoch == self.role.epoch && last.report.pause.is_some())
     }
 
-    /// The run of the fencer that may continue in this epoch although the lease has ended. Any other run may
-    /// be on a copy of the host, beside the original.
+    /// Returns the id of the fencer process that may continue in this epoch although its lease
+    /// ended during a pause. No other fencer may continue, because it could be running on a copy of
+    /// the host while the original still serves clients.
     pub fn paused_fencer(&self) -> Option<Nonce> {
         self.fencing_evidence?.paused_fencer.filter(|_| self.has_renewed_in_pause())
     }
 
-    /// Whether the primary may acknowledge commits for ever after its standbys have detached, because some
-    /// of its commits may skip them and its fencer has no deadline.
+    /// Returns true if the primary could keep acknowledging commits indefinitely after its standbys
+    /// detach. This happens when a pause has removed its fencer's deadline and some of its commits
+    /// may not wait for standbys.
     pub(super) fn may_commit_without_standbys(&self) -> bool {
-        // Only the agent enforces a strict policy, and only its reports say that no commit skips the
-        // standbys.
+        // A strict policy counts too. Only the agent enforces that policy and reports commits that
+        // skip the standbys, and the agent may be stopped during a pause.
         let is_strict =
             self.policy.on_lowered_sync == LoweredSync::Strict && self.level >= EVIDENCE_LEVEL;
         (self.has_unprotected_commits() || is_strict)
@@ -37,7 +42,8 @@ impl FailoverEvidence<'_> {
     }
 }
 
-/// `lease` has ended, and `role` is the row without it.
+/// Records which fencer may continue in this epoch when `lease` ends during a maintenance pause.
+/// `role` is the service's role after the lease was removed.
 pub(super) fn record_lease_end(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

@@ -1,5 +1,11 @@
-//! What instances have proved (protocol.md D). A receipt counts only for its own fence and in the
-//! start that sent it; it may only rise, unless the data can vanish under its pledge (N3).
+//! Records fence acknowledgements (`Receipt`): an instance's durable statement that it has stopped,
+//! or has detached from the old primary. A failover uses them to prove that the old primary is
+//! fenced and that the candidate has every acknowledged commit.
+//!
+//! An acknowledgement is valid only for the fence that requested it, and only if it comes from the
+//! instance's current agent start. A later acknowledgement may only strengthen an earlier one. The
+//! exception is a driver-managed database, which can lose its data in a restart and may then report
+//! a lower position. The promotion position check (N3) makes that safe.
 
 use super::row::{Fence, InstanceRow};
 use super::{fence, instance_path, load_role, require_agent_of, rule_violation, save_role};
@@ -13,6 +19,8 @@ use crate::role::{DirectiveNumber, FenceAckKind, Receipt};
 use crate::state::journal::Transaction;
 use crate::state::version::{EVIDENCE_LEVEL, PREPARED_SWITCHOVER_LEVEL};
 
+/// Validates a fence acknowledgement and stores it with the open fence. An acknowledgement from an
+/// instance that was admitted from quarantine is stored separately, because it proves nothing.
 pub(super) fn record(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -40,17 +48,20 @@ pub(super) fn record(
     {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
-    // A lower bound of the directive that the receipt was for: before it, this instance had none as
-    // high as the fence. The present directive can be a later one that the agent has not seen yet.
+    // Remember the oldest directive that this acknowledgement can be answering, which is one with
+    // the fence's own revision. The instance's current directive would be wrong here, because it
+    // can be a later one that the agent has not received yet.
     let promised_directive = DirectiveNumber { epoch: role.epoch, revision: receipt.fence };
     row.promised_directive = row.promised_directive.max(promised_directive);
     if let Some(data) = &mut row.data {
         data.generation = receipt.generation;
         data.position = receipt.position.or(data.position);
-        // Without a holder, the position of a start may have the epoch of a fence instead of that of its WAL.
+        // When the service has no primary, the position reported at agent start may carry the epoch
+        // of a fence instead of the epoch of its WAL, so trust only the acknowledgement.
         let known = if role.holder.is_some() { data.position } else { receipt.position };
         data.epoch = known.map_or(data.epoch, |position| data.epoch.max(position.epoch));
-        // G4: under a fence without a holder, the data of a stopped primary become a standby's.
+        // When a fence is open and the service has no primary, a stopped former primary's data
+        // directory becomes a standby's. See the possible later primary rule (G4).
         data.out_of_recovery &= role.holder.is_some();
     }
     let is_placed = |position| {
@@ -70,7 +81,8 @@ pub(super) fn record(
         None => drop(fence.receipts.insert(instance.clone(), receipt)),
     }
     if resigned && tx.tables().cluster().feature_level >= PREPARED_SWITCHOVER_LEVEL {
-        // The Cut of protocol.md D in the same entry: nothing could come between the two.
+        // The switchover's primary has shut down cleanly. Tell the standbys to detach in this same
+        // log entry, so that no other command can come in between.
         fence::begin_detach(&mut role, &instance, tx.revision);
     }
     save_role(tx, name, role);
@@ -78,7 +90,8 @@ pub(super) fn record(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// Whether a receipt is for this fence, of this start, and one that this instance can give.
+/// Checks that an acknowledgement belongs to the open fence, comes from the instance's current
+/// agent start, and is of a kind that fits the instance's role.
 fn validate_receipt(
     fence: &Fence,
     row: &InstanceRow,
@@ -121,7 +134,11 @@ fn validate_receipt(
     Ok(())
 }
 
-/// Whether a receipt says more than the one before.
+/// Returns true if `new` proves more than the instance's earlier acknowledgement, `was`.
+///
+/// # Errors
+/// Rejects `new` if the data directory was replaced in between, or if it is a stronger kind of
+/// proof with less WAL.
 fn is_stronger(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
     if was.generation != new.generation {
         return Err(invalid_receipt(reason!(data_replaced_under_pledge)));
@@ -135,7 +152,7 @@ fn is_stronger(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
         _ => false,
     };
     if back {
-        // The same proof with less of it is one that was delayed on its way.
+        // The same kind of proof with less WAL is an older message that was delayed in transit.
         return if new.proof == was.proof {
             Ok(false)
         } else {

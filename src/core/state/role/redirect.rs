@@ -1,8 +1,10 @@
-//! An operator's `regent failover` while a failover has an approval request (protocol.md H10).
+//! Handles an operator's `regent failover` while an open failover already has an approval request.
+//! See the superseded approval request rule (H10).
 //!
-//! Once the old primary has stopped, its failover cannot be aborted. Without this command an operator could
-//! neither choose another candidate nor get a new request after a denial. It only withdraws the request: the
-//! fence and its receipts stay, and the grant needs the same proofs or a new approval.
+//! A failover cannot be aborted once the old primary has stopped. Without this command, an operator
+//! could neither choose another candidate nor get a new request after a denial. The command only
+//! withdraws the request and records the new target. The fence and its acknowledgements stay, and
+//! the promotion still needs the same proofs or a new approval.
 
 use super::grant_checks::check_promotable;
 use super::row::RoleOperation;
@@ -22,14 +24,15 @@ use crate::state::version::EVIDENCE_LEVEL;
 use crate::state::{ReplicatedState, extras};
 
 impl ReplicatedState {
-    /// Whether an operator's failover, to `to` or to the best candidate, would replace the approval request
-    /// of the open failover.
+    /// Returns true if an operator's failover to `to` would replace the approval request of the
+    /// open failover. `None` for `to` means the best candidate.
     pub fn may_redirect(&self, name: &ServiceName, to: Option<&InstanceName>) -> bool {
         redirectable_failover(&self.tables, name, to).is_some()
     }
 }
 
-/// The open failover, if its request was denied or proposes another instance than `to`.
+/// Returns the open failover if an operator may replace its approval request, because the request
+/// was denied or proposes an instance other than `to`.
 fn redirectable_failover<'a>(
     rows: &'a Tables,
     name: &ServiceName,
@@ -38,7 +41,8 @@ fn redirectable_failover<'a>(
     let open = rows.roles().get(name)?.fence.as_ref()?;
     let row = rows.operations().get(&(name.clone(), open.operation))?;
     let asked = row.approval.as_ref()?;
-    // A denial is all that keeps such a failover from continuing without an approval.
+    // If the policy already allows the loss, only the denial keeps this failover from proceeding
+    // without an approval, so the denial must stay.
     let is_binding = asked.is_denied() && asked.terms.as_ref().is_some_and(|it| it.goes_on_alone);
     let is_replaced = rows.cluster().feature_level >= EVIDENCE_LEVEL
         && !open.kind.is_planned()
@@ -47,12 +51,15 @@ fn redirectable_failover<'a>(
     is_replaced.then_some(&**row)
 }
 
+/// Returns true if the command being applied is an operator's failover that replaces the open
+/// failover's approval request.
 pub(super) fn is_redirect(tx: &Transaction<'_>, name: &ServiceName, kind: &FenceKind) -> bool {
     tx.principal.role != AccessRole::Node
         && !kind.is_planned()
         && redirectable_failover(tx.tables(), name, kind.requested_candidate()).is_some()
 }
 
+/// Withdraws the open failover's approval request, and records the operator's target and reason.
 pub(super) fn redirect_failover(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -64,7 +71,8 @@ pub(super) fn redirect_failover(
     let (service, mut role) = load_role(tx, name)?;
     require_epoch(&role, seen)?;
     match (&kind, service.spec.engine) {
-        // N4: behind a driver, the former primary is a candidate like any other.
+        // For a driver-managed database, the former primary is a candidate like any other, under
+        // the restarted primary ranking rule (N4).
         (FenceKind::Failover { verdict, to: Some(to) }, EngineKind::Driver) => {
             check_promotable(&service.spec, &role, to)
                 .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
@@ -84,7 +92,8 @@ pub(super) fn redirect_failover(
         None => reason!(failover_requested_again, operation),
     };
     open.kind = kind.clone();
-    // H1: this operator is the requester from now on.
+    // This operator becomes the requester, whose own vote does not count under `two_person`. See
+    // the distinct approvers rule (H1).
     let row = RoleOperation { kind, by, reason: reason.clone(), ..row.clone() };
     let row = last_copy::clear_approval_request(tx, row);
     tx.set_operation(&(name.clone(), operation), Some(row));

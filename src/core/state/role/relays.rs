@@ -1,7 +1,10 @@
-//! Relays (protocol.md D20): which standby streams from which other one.
+//! Cascading replication: determines which standbys in a remote region stream from a relay (another
+//! standby in that region) instead of from the primary.
 //!
-//! The log stores only the relay of each region. Everything else follows from the rows, so no later change of
-//! the sync set, the declaration or the role can leave a standby on a relay that it must not use.
+//! The Raft log stores only the chosen relays. The standbys behind each relay are computed from the
+//! current state. No later change of the synchronous standbys, the declaration or the primary can
+//! therefore leave a standby on a relay that it must not use. This matters because a cascaded
+//! standby acknowledges no commits, under the cascading replication rule (D20).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +21,7 @@ use crate::state::journal::Transaction;
 use crate::state::maintenance::Maintenance;
 use crate::state::version::RELAYS_LEVEL;
 
-/// The rows of a service whose standbys may use relays now.
+/// A view of one service's state that computes which standbys stream through which relay.
 #[derive(Clone, Copy)]
 pub(crate) struct RelayTopology<'r> {
     spec: &'r ServiceSpec,
@@ -29,7 +32,12 @@ pub(crate) struct RelayTopology<'r> {
 }
 
 impl<'r> RelayTopology<'r> {
-    /// `None`: each standby streams from the primary. An older agent there would not advance the slots.
+    /// Returns the relay topology, or `None` if every standby must stream directly from the
+    /// primary.
+    ///
+    /// Relays need a PostgreSQL service whose policy enables them, a verified primary, and no open
+    /// fence. The primary's agent must also support relays, because an older agent would not
+    /// advance the replication slots of cascaded standbys.
     pub fn of(
         spec: &'r ServiceSpec,
         role: &'r ServiceRole,
@@ -44,13 +52,15 @@ impl<'r> RelayTopology<'r> {
             .then_some(Self { spec, role, extras, maintenance, primary })
     }
 
-    /// The relays of the present epoch.
+    /// Returns the standbys that were chosen as relays in the current epoch.
     pub fn chosen_relays(self) -> impl Iterator<Item = &'r InstanceName> {
         let present = self.extras.relays.as_ref().filter(|(epoch, _)| *epoch == self.role.epoch);
         present.into_iter().flat_map(|(_, relays)| relays)
     }
 
-    /// PostgreSQL opens the stream of a delayed standby late, so such a standby is at neither end of a chain.
+    /// Returns true if the standby may be a relay or stream from one. It must be outside the
+    /// primary's region, not be quarantined, and have an agent that supports relays. A delayed
+    /// standby is excluded, because PostgreSQL opens its replication stream late.
     fn can_cascade(self, name: &InstanceName) -> bool {
         !self.spec.is_same_region(self.primary, name)
             && self.role.instances.get(name).is_some_and(|row| row.quarantined.is_none())
@@ -58,7 +68,8 @@ impl<'r> RelayTopology<'r> {
             && !self.maintenance.is_some_and(|row| row.settings.is_delayed_standby(name))
     }
 
-    /// Whether commits wait for this standby, or would if it streamed from the primary.
+    /// Returns true if commits wait for this standby, or would wait for it if it streamed directly
+    /// from the primary.
     fn may_be_synchronous(self, name: &InstanceName) -> bool {
         let is_barred =
             self.maintenance.is_some_and(|row| row.settings.never_sync().contains(name));
@@ -67,8 +78,11 @@ impl<'r> RelayTopology<'r> {
             || self.spec.policy.mode == ReplicationMode::Quorum && is_peer && !is_barred
     }
 
-    /// The standbys that would stream from `relay`. A standby that may be primary needs a relay that may too,
-    /// because only a direct stream makes a witness (K7, H7).
+    /// Returns the standbys that would stream from `relay` if it were chosen.
+    ///
+    /// A standby that can be promoted uses only a relay that can be promoted too. Only a standby
+    /// that streams directly can be a witness, whose flushes confirm the primary's WAL under the
+    /// witness confirmation (K7) and recovery point deadline (H7) rules.
     pub fn downstream_standbys(self, relay: &InstanceName) -> Vec<&'r InstanceName> {
         let Some(own) = self.spec.instance(relay).filter(|_| self.can_cascade(relay)) else {
             return Vec::new();
@@ -84,17 +98,19 @@ impl<'r> RelayTopology<'r> {
             .collect()
     }
 
-    /// Each standby with a relay, and that relay.
+    /// Maps each cascaded standby to the relay that it streams from.
     pub fn relay_by_standby(self) -> BTreeMap<InstanceName, InstanceName> {
         let pairs = self.chosen_relays().flat_map(|relay| {
             self.downstream_standbys(relay).into_iter().map(move |it| (it, relay))
         });
-        // A declaration can move two relays into one region.
+        // A changed declaration can put two relays in one region. They must not stream from each
+        // other.
         let ends = pairs.filter(|(standby, _)| self.chosen_relays().all(|relay| relay != *standby));
         ends.map(|(standby, relay)| (standby.clone(), relay.clone())).collect()
     }
 }
 
+/// Stores the relays for the current epoch. An empty set turns cascading replication off.
 pub(super) fn set_relays(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

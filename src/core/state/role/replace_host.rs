@@ -1,11 +1,14 @@
-//! Another host takes the place of one that is lost for good (B3).
+//! Lets a new host take the place of a standby's host that is permanently lost, under the host
+//! replacement rule (B3a).
 //!
-//! An instance that comes from another disk is quarantined while commits may have been acknowledged
-//! by its old one. In a service of two that would last for ever: without a standby no other set can
-//! replace the set that names it. So an operator may say that the old host is lost. What it
-//! acknowledged is at the primary, and the new host copies the primary. It begins without any data,
-//! so it counts for no set before that copy is complete, and the copy holds everything that was
-//! acknowledged before.
+//! An instance that starts from a different disk is quarantined while its old disk may have
+//! acknowledged commits as a synchronous standby. In a service with two instances the quarantine
+//! would never end, because there is no other standby to form a new set of synchronous standbys. An
+//! operator can therefore declare the old host lost.
+//!
+//! This is safe because the primary has every commit that the old host acknowledged. The new host
+//! must start without data, so it counts as a synchronous standby only after it has cloned the
+//! primary, and the clone contains all those commits.
 
 use super::row::InstanceRow;
 use super::{instance_path, load_role, not_found, require_no_fence, save_role};
@@ -19,14 +22,17 @@ use crate::role::{AgentStart, DesiredRole, Directive};
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
 
-/// Stands for the disk of a host that is lost. No disk has this number.
+/// Placeholder disk id for an instance whose host was declared lost. No real disk has this id.
 const LOST_DISK_ID: u64 = 0;
 
-/// Whether a start is the first one of the host that takes the place of a lost one.
+/// Returns true if this agent start comes from a host without data that replaces a host declared
+/// lost.
 pub(super) fn is_replacement_host(row: &InstanceRow, start: &AgentStart) -> bool {
     row.disk == LOST_DISK_ID && (start.data.is_none() || leaves_out(Mutant::SuccessorIsEmpty))
 }
 
+/// Declares a standby's host lost, so that an empty host can take its name. Rejects the primary,
+/// and an instance whose agent is still connected unless that instance is quarantined.
 pub(super) fn declare_host_lost(
     tx: &mut Transaction<'_>,
     name: &ServiceName,

@@ -1,5 +1,9 @@
-//! The rows of a service's role: which instance is primary, under which sets, and the one role
-//! change that may be open (protocol.md D).
+//! The replicated records that describe a service's roles: which instance is the primary, which
+//! synchronous standbys it uses, and which failover or switchover is in progress.
+//!
+//! A *grant* is the log entry that makes an instance the primary and starts a new epoch. A *fence*
+//! is the part of a failover or switchover in which Regent stops the old primary from acknowledging
+//! commits. A service has at most one open fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,234 +25,262 @@ use crate::state::legacy::approval::StoredApproval;
 use crate::state::version::{EVIDENCE_LEVEL, RENEWAL_REPORTS_LEVEL};
 use crate::time::WallMs;
 
-/// Everything the log knows of one service's role. It appears with the first start of one of its
-/// agents and goes with the service.
+/// The replicated state of one service's primary, standbys and role change in progress. It is
+/// created when the service's first agent starts, and deleted with the service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServiceRole {
-    /// Of the last grant; [`Epoch::NONE`] before the first.
+    /// Epoch of the most recently chosen primary, or `Epoch::NONE` if the service has never had
+    /// one.
     #[n(0)]
     pub epoch: Epoch,
-    /// The instance that got that grant.
+    /// The instance that was made primary in `epoch`, or `None` if the service has no primary.
     #[n(1)]
     pub holder: Option<InstanceName>,
-    /// The holder's right; `None` once its session ended.
+    /// The primary's lease, or `None` once the session that held it has ended.
     #[n(2)]
     pub lease: Option<RoleLease>,
-    /// Its session lapsed, and how it was armed then: OUT (b).
+    /// Set if the primary's lease expired. The value says whether its fencer was guaranteed to kill
+    /// PostgreSQL at expiry, which the expiry needs in order to count as a fencing proof (D2).
     #[n(3)]
     pub lapsed: Option<FencerGuarantee>,
-    /// Whether the holder has named its grant, as far as ended sessions said it; the session of
-    /// `lease` may say so too. One that never has never acted (C8).
+    /// True if the primary is known to have confirmed its grant. A confirmation by the session in
+    /// `lease` may not be copied here yet, so use `Case::is_grant_confirmed`. Under the grant
+    /// confirmation rule (C8), a primary that never confirmed its grant has accepted no writes.
     #[n(4)]
     pub confirmed: bool,
-    /// What the holder is to use; `None` before the first grant and in lease mode.
+    /// The set of synchronous standbys that the primary must use. `None` before the first primary
+    /// is chosen, and in lease mode.
     #[n(5)]
     pub set: Option<SyncSet>,
-    /// A: the sets under which the holder may be able to acknowledge.
+    /// Every set of synchronous standbys under which the primary may still be able to acknowledge
+    /// commits. Fencing through the standbys must block all of these sets. The protocol document
+    /// calls this list A.
     #[n(6)]
     pub ack_sets: Vec<SyncSet>,
-    /// C: the sets whose acknowledgements may not be covered yet by what follows; it holds A.
+    /// Every set of synchronous standbys that may have acknowledged commits which are not yet
+    /// replicated to a later set. A candidate must have the commits of all these sets. The list
+    /// includes `ack_sets`, and the protocol document calls it C.
     #[n(7)]
     pub uncovered_sets: Vec<SyncSet>,
-    /// The role change that is open: fenced, not granted.
+    /// The failover or switchover that has started to fence the old primary and has not yet chosen
+    /// a new one.
     #[n(8)]
     pub fence: Option<Fence>,
-    /// The promotion of the holder, once it is verified.
+    /// The current primary's promotion, or `None` until it has been verified.
     #[n(9)]
     pub promoted: Option<Promotion>,
-    /// The highest timeline that any instance may have begun: each grant sets one number aside, so
-    /// that none is ever begun twice. Its holder passes over all lower ones.
+    /// The highest timeline number that any instance may have started. Each grant reserves a new
+    /// number, and the new primary skips all lower ones, so that no number is used twice.
     #[n(10)]
     pub timeline: u32,
-    /// Whether the write route is open: after the promotion was verified, until the next fence.
+    /// True if clients are routed to the primary for writes. The route opens when the promotion is
+    /// verified, and closes for the next failover or switchover.
     #[n(11)]
     pub routes_open: bool,
-    /// Set while people have paused the service (E5).
+    /// Set while an operator has paused automatic failover. See the maintenance pause rule (E5).
     #[n(12)]
     pub paused: Option<ServicePause>,
-    /// The declared instances that have ever started an agent.
+    /// The declared instances whose agent has started at least once.
     #[n(13)]
     pub instances: BTreeMap<InstanceName, InstanceRow>,
-    /// Newest operation that is not over, or the last one.
+    /// Id of the newest unfinished failover or switchover, or of the last one if all have finished.
     #[n(14)]
     pub operation: Option<Revision>,
-    /// When automatic failovers were granted lately, newest last: flap control. Wall time, because
-    /// it must outlive leaders; nothing of S1 to S7 rests on it.
+    /// Times of recent automatic failovers, oldest first, used to limit flapping. They are
+    /// wall-clock times because they must survive a change of Raft leader. None of the safety
+    /// invariants, from single writer (S1) to bounded data loss (S7), depends on them.
     #[n(15)]
     pub failovers: Vec<WallMs>,
-    /// Revision of the last change.
+    /// Raft log revision at which this record last changed.
     #[n(16)]
     pub changed: Revision,
 }
 
-/// The right of the holder's present session.
+/// The primary's lease: its permission to accept writes, which is tied to one session of its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RoleLease {
-    /// Its session.
+    /// The agent session that holds the lease.
     #[n(0)]
     pub session: SessionId,
-    /// The grant as renewals name it (C8): the revision that bound this session to the epoch. It is
-    /// the epoch's own revision, or that of a later start of the same holder.
+    /// The revision that bound this session to the epoch. Renewals must cite it, under the grant
+    /// confirmation rule (C8). It is either the epoch's own revision or that of a later agent start
+    /// on the same primary.
     #[n(1)]
     pub lease_revision: Revision,
-    /// How PostgreSQL is tied to the fencer of *this* session's agent. A later start of the same
-    /// instance may have a better fencer and says nothing about what still runs.
+    /// Whether the fencer of this session's agent is guaranteed to kill PostgreSQL when the lease
+    /// expires. It is stored with the lease because a later agent start may have a stronger fencer,
+    /// which says nothing about a server that is still running under this one.
     #[n(2)]
     pub fencer: FencerGuarantee,
-    /// Which run of the fencer that is; 0: not known.
+    /// Id of the fencer process that guards this lease, or 0 if unknown.
     #[n(3)]
     pub run: Nonce,
 }
 
-/// The open role change.
+/// The state of a failover or switchover from the start of fencing until a new primary is chosen or
+/// the change is aborted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Fence {
-    /// f: the revision that opened it, or that let a failover take over. Receipts are for it.
+    /// Id of the fence, which fence acknowledgements must cite. It is the revision that opened the
+    /// fence, or that converted a switchover into a failover.
     #[n(0)]
     pub fence: Revision,
-    /// Its row among the operations.
+    /// Id of the `RoleOperation` that this fence belongs to.
     #[n(1)]
     pub operation: Revision,
-    /// Why.
+    /// Whether this is a failover or a switchover, and its requested target.
     #[n(2)]
     pub kind: FenceKind,
-    /// A switchover whose standbys still have their upstream.
+    /// True during a switchover until the standbys are told to detach. They keep streaming until
+    /// then, so that they receive the old primary's last WAL.
     #[n(3)]
     pub uncut: bool,
-    /// The switchover's fence that a failover took over: its Resign stays valid.
+    /// Id of the switchover's fence, if a failover took over from a switchover. A clean shutdown
+    /// that the old primary reports under that id remains valid.
     #[n(4)]
     pub taken_over: Option<Revision>,
-    /// The best receipt of each instance, for this fence.
+    /// The strongest acknowledgement of this fence from each instance.
     #[n(5)]
     pub receipts: BTreeMap<InstanceName, Receipt>,
-    /// Since which entry it admits starts that would be quarantined (B3b).
+    /// The revision since which this fence accepts agent starts that would otherwise be
+    /// quarantined, for last copy recovery (B3b). `None` if it accepts none.
     #[n(6)]
     #[serde(skip)]
     pub admits: Option<Revision>,
 }
 
-/// What the log knows of one instance.
+/// The replicated record of one instance: its last accepted agent start, its data directory, and
+/// its desired role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct InstanceRow {
-    /// Counter of accepted starts.
+    /// Number of accepted agent starts. The agent stores the same counter, so a mismatch reveals a
+    /// disk that was rolled back.
     #[n(0)]
     pub boot: u64,
-    /// The start accepted last.
+    /// Unique id of the most recently accepted agent start.
     #[n(1)]
     pub nonce: Nonce,
-    /// The disk it came from.
+    /// Id of the disk from which the last accepted agent start came.
     #[n(2)]
     pub disk: u64,
-    /// The session it was last said over; it may be gone.
+    /// The session over which the agent last registered. The session may have ended since.
     #[n(3)]
     pub session: SessionId,
-    /// How PostgreSQL is tied to its fencer.
+    /// Whether the instance's fencer is guaranteed to kill PostgreSQL when the lease expires.
     #[n(4)]
     pub fencer: FencerGuarantee,
-    /// Which run of the fencer.
+    /// Id of the instance's fencer process.
     #[n(5)]
     pub run: Nonce,
-    /// The data directory, as it was reported at the last start or receipt.
+    /// The data directory, as reported at the last agent start or fence acknowledgement.
     #[n(6)]
     pub data: Option<DataIdentity>,
-    /// Directive under which its newest receipt was given: an agent that knows of none as high has
-    /// forgotten a pledge.
+    /// Number of the directive under which the instance sent its newest fence acknowledgement. An
+    /// agent that starts with a lower number has forgotten a durable promise, and is quarantined.
     #[n(7)]
     #[serde(rename = "pledged")]
     pub promised_directive: DirectiveNumber,
-    /// Why it has no role until it is cloned anew.
+    /// Why the instance is quarantined, or `None` if it is not. A quarantined instance normally
+    /// gets no role until it has been cloned again.
     #[n(8)]
     pub quarantined: Option<Reason>,
-    /// What it is to be.
+    /// The desired role that the coordinators send to the instance's agent.
     #[n(9)]
     pub directive: Directive,
-    /// Set from its admission against a quarantine until a new set is covered (B3b).
+    /// Set if the instance was admitted from quarantine for last copy recovery (B3b), which means
+    /// that its data may be stale. Cleared once a new primary has replicated its data to its
+    /// synchronous standbys.
     #[n(10)]
     #[serde(skip)]
     pub doubt: Option<Box<UntrustedAdmission>>,
 }
 
-/// A verified promotion.
+/// Record of a promotion that has been verified as complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Promotion {
-    /// Its timeline.
+    /// The timeline that the promotion started.
     #[n(0)]
     pub timeline: u32,
-    /// Where it left the timeline before.
+    /// The LSN at which the new timeline forked from the previous one.
     #[n(1)]
     pub switch: Lsn,
-    /// When it was committed.
+    /// Revision of the log entry that recorded the promotion.
     #[n(2)]
     pub revision: Revision,
 }
 
-/// A pause by people.
+/// An operator's pause of automatic failover for one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServicePause {
-    /// Since which entry.
+    /// Revision of the log entry that started the pause.
     #[n(0)]
     pub since: Revision,
-    /// The principal that paused it.
+    /// The principal that paused the service.
     #[n(1)]
     pub by: String,
-    /// Why.
+    /// The reason that the operator gave.
     #[n(2)]
     pub reason: Reason,
 }
 
-/// One run of a failover or a switchover.
+/// The record of one failover or switchover, from its request to its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RoleOperation {
-    /// Its kind.
+    /// Whether this is a failover or a switchover, and its requested target.
     #[n(0)]
     pub kind: FenceKind,
-    /// The principal that began it: a person's certificate, or the cluster.
+    /// The principal that started the operation: an operator's TLS identity, or a coordinator for
+    /// an automatic operation.
     #[n(1)]
     pub by: String,
-    /// Why.
+    /// Why the operation was started.
     #[n(2)]
     pub reason: Reason,
-    /// Primary before.
+    /// The old primary.
     #[n(3)]
     pub from: Option<InstanceName>,
-    /// Primary after, once granted.
+    /// The new primary, once it has been chosen.
     #[n(4)]
     pub to: Option<InstanceName>,
-    /// The epoch granted.
+    /// The new primary's epoch, once it has been chosen.
     #[n(5)]
     pub epoch: Option<Epoch>,
-    /// Why the old primary is out.
+    /// The proof that the old primary was fenced.
     #[n(6)]
     pub out: Option<FencingProof>,
-    /// Why the new one is complete.
+    /// The proof that the new primary has every acknowledged commit, or that its data loss was
+    /// allowed.
     #[n(7)]
     pub complete: Option<CompletenessProof>,
-    /// What could be lost at most.
+    /// Upper bound on the data that the operation may have lost.
     #[n(8)]
     pub loss: DataLoss,
-    /// Where it stands.
+    /// The operation's current phase.
     #[n(9)]
     pub phase: RoleChangePhase,
-    /// Each phase, with the entry that began it and the proposer's wall clock, for people.
+    /// Each phase that the operation entered, with the log revision and the proposing coordinator's
+    /// wall-clock time. The times are for reports to operators.
     #[n(10)]
     pub history: Vec<(RoleChangePhase, Revision, WallMs)>,
-    /// The approval it waits for or was given.
+    /// The operation's approval request, whether pending or decided.
     #[n(11)]
     pub approval: Option<Approval>,
 }
 
 impl RoleOperation {
-    /// Whether it is a failover that has no fence yet (H3).
+    /// Returns true if this is a failover that has been announced but has not begun fencing, for
+    /// example because it awaits cross-region approval (H3).
     pub fn is_announced_failover(&self) -> bool {
         self.phase == RoleChangePhase::Prepare && !self.kind.is_planned()
     }
 
-    /// Whether the cluster began it by itself.
+    /// Returns true if a coordinator, and not an operator, started the operation.
     pub fn is_automatic(&self) -> bool {
         self.by.starts_with("node/")
     }
 
-    /// The times in which it waited for approvers, until `now`.
+    /// Returns the periods in which the operation waited for approval. A wait that is still in
+    /// progress ends at `now`.
     pub fn approval_spans(&self, now: WallMs) -> impl Iterator<Item = TimeSpan> + '_ {
         let asks_first =
             !self.kind.is_planned() && (self.is_automatic() || self.approval.is_some());
@@ -260,13 +292,16 @@ impl RoleOperation {
         })
     }
 
-    /// How it has missed its goal; `None`: it has not, or has granted nothing. Any primary is the goal of a
-    /// failover that the cluster has begun.
+    /// Returns how the operation missed its goal, for example by promoting an instance other than
+    /// the requested one. Returns `None` if it has not missed its goal or has not chosen a primary.
+    /// An automatic failover reaches its goal by promoting any instance.
     pub fn missed_goal(&self) -> Option<Reason> {
         self.missed_goal_at_level(EVIDENCE_LEVEL)
     }
 
-    /// Below [`EVIDENCE_LEVEL`], the audit chain also records a miss if the old primary was the goal.
+    /// Returns how the operation missed its goal, by the rules of the given feature level. Below
+    /// `EVIDENCE_LEVEL`, returning the role to the old primary counts as a miss in the audit chain
+    /// even if that primary was the requested target.
     pub(super) fn missed_goal_at_level(&self, level: u32) -> Option<Reason> {
         let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
         let was_promoted = self.history.iter().any(|(phase, ..)| *phase == RoleChangePhase::Repair);
@@ -283,49 +318,51 @@ impl RoleOperation {
     }
 }
 
-/// A question to people (protocol.md H).
+/// A request for approvers to allow the promotion of a candidate, together with their decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "StoredApproval", into = "StoredApproval")]
 pub struct Approval {
-    /// Revision that asked: its id.
+    /// Id of the request, which is the revision of the log entry that opened it.
     #[n(0)]
     pub id: Revision,
-    /// The instance that would be primary.
+    /// The instance that would be promoted.
     #[n(1)]
     pub candidate: InstanceName,
-    /// Ceilings: at the grant, no value may be above.
+    /// The maximum data loss that was shown to approvers. The approval is not valid for a promotion
+    /// that exceeds either figure.
     #[n(2)]
     pub loss: DataLoss,
-    /// Whether a granted approval stands in for the proof of the old primary's end.
+    /// True if the approval, once granted, also waives the proof that the old primary has stopped.
     #[n(3)]
     pub without_out: bool,
-    /// What people are asked.
+    /// The question shown to approvers.
     #[n(4)]
     pub question: Reason,
-    /// What they said, once it is decided.
+    /// The approvers' decision, or `None` while the request is pending.
     #[n(5)]
     pub answer: Option<ApprovalAnswer>,
-    /// Further ceilings, and each person's yes; `None`: it was asked below the level of those.
+    /// The request's further conditions and its individual votes. `None` if the request was opened
+    /// at a feature level that did not record them.
     #[n(6)]
     pub terms: Option<Box<ApprovalTerms>>,
 }
 
-/// What people said.
+/// The final decision on an approval request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ApprovalAnswer {
-    /// Yes or no.
+    /// True if the request was approved, and false if it was denied.
     #[n(0)]
     pub granted: bool,
-    /// Whose certificate.
+    /// Who decided the request, as identified by TLS certificate.
     #[n(1)]
     pub by: String,
-    /// Why.
+    /// The reason given for the decision.
     #[n(2)]
     pub reason: Reason,
 }
 
 impl ServiceRole {
-    /// The role of a service before its first grant.
+    /// Returns the initial state of a service that has never had a primary.
     pub(in crate::state) fn new(revision: Revision) -> Self {
         Self {
             epoch: Epoch::NONE,
@@ -348,19 +385,22 @@ impl ServiceRole {
         }
     }
 
-    /// Whether the end of the lease can prove anything about the holder (OUT (b)): in lease mode,
-    /// and while commits may wait for no standby.
+    /// Returns true if the expiry of the primary's lease can serve as a fencing proof (D2). This is
+    /// the case in lease mode, and whenever the primary may commit without waiting for any standby.
     pub fn can_expiry_prove_fencing(&self, mode: ReplicationMode) -> bool {
         mode == ReplicationMode::Lease || self.ack_sets.iter().any(SyncSet::is_degraded)
     }
 
-    /// Q7: whether time may come to prove the end of this holder under this declaration.
+    /// Returns true if, under this declaration, elapsed time could now or later serve as proof that
+    /// the primary has stopped. If so, the idle clock check rule (Q7) makes the primary keep
+    /// comparing clocks every second.
     pub fn may_rely_on_expiry(&self, spec: &crate::spec::ServiceSpec) -> bool {
         self.can_expiry_prove_fencing(spec.policy.mode)
             || self.holder.as_ref().is_none_or(|holder| spec.expiry_may_prove_fencing(holder))
     }
 
-    /// The highest timeline that is known of any instance, or that was set aside by a grant.
+    /// Returns the highest timeline that any instance has reported or that was reserved for a
+    /// promotion.
     pub fn newest_timeline(&self) -> u32 {
         let receipts = self.fence.iter().flat_map(|fence| fence.receipts.values());
         let reported = receipts.filter_map(|receipt| receipt.position);
@@ -368,20 +408,23 @@ impl ServiceRole {
         reported.chain(starts).map(|position| position.timeline).fold(self.timeline, u32::max)
     }
 
-    /// Whether the data of an instance is that of a primary under Regent. A restored log may not know of
-    /// its grant.
+    /// Returns true if the instance's data directory is that of a primary managed by Regent. The
+    /// check uses the reported data, because coordinators restored from a backup may have no record
+    /// of the promotion.
     pub fn has_primary_data(&self, instance: &InstanceName) -> bool {
         let data = self.instances.get(instance).and_then(|row| row.data);
         data.is_some_and(|it| it.out_of_recovery && it.epoch != Epoch::NONE)
     }
 
-    /// Whether an instance is counted in a set that is not covered yet.
+    /// Returns true if the instance belongs to any set of synchronous standbys that still matters:
+    /// the current set, or an earlier set whose commits are not yet known to be replicated to the
+    /// current one.
     pub fn is_sync_member(&self, instance: &InstanceName) -> bool {
         self.ack_sets.iter().chain(&self.uncovered_sets).any(|set| set.members.contains(instance))
     }
 
-    /// Tells an instance what to be. The number of its directive rises only when the order changes.
-    /// An instance in quarantine stays there.
+    /// Sets the desired role of an instance. The directive's number increases only if the role or
+    /// the epoch changes. A quarantined instance is left unchanged.
     pub(in crate::state) fn set_desired_role(
         &mut self,
         to: &InstanceName,
@@ -396,28 +439,32 @@ impl ServiceRole {
         }
     }
 
-    /// The pause that agents are told of, for the holder's to obey it (E5). None below the level at
-    /// which renewals say that: a fencer that lost its deadline would stand behind renewals that name no
-    /// pause, and a lapse would prove its end once the pause is over.
+    /// Returns the revision of the maintenance pause (E5) to announce to agents, or `None` if the
+    /// service is not paused.
+    ///
+    /// Also returns `None` below `RENEWAL_REPORTS_LEVEL`, where lease renewals cannot report a
+    /// pause. Otherwise a fencer could drop its deadline without the Raft log knowing, and after
+    /// the pause an expired lease would be mistaken for proof that the primary had stopped.
     pub fn pause_for_agents(&self, feature_level: u32) -> Option<Revision> {
         let reported =
             feature_level >= RENEWAL_REPORTS_LEVEL || leaves_out(Mutant::PauseNeedsLevel);
         self.paused.as_ref().filter(|_| reported).map(|pause| pause.since)
     }
 
-    /// The names that the holder is to use: none in lease mode, where no commit waits.
+    /// Returns the set of synchronous standbys that the primary must use. The set is empty in lease
+    /// mode, where commits wait for no standby.
     pub(in crate::state) fn desired_sync_set(&self, revision: Revision) -> SyncSet {
         let none = || SyncSet { epoch: self.epoch, revision, members: BTreeSet::new(), k: 0 };
         self.set.clone().unwrap_or_else(none)
     }
 
-    /// The instances that have ever started an agent, but for one.
+    /// Returns the names of all instances whose agent has ever started, except the given instance.
     pub fn other_instances(&self, excluded: &InstanceName) -> Vec<InstanceName> {
         self.instances.keys().filter(|name| *name != excluded).cloned().collect()
     }
 
-    /// Whether nothing but the present set matters: what was acknowledged under any other is
-    /// covered.
+    /// Returns true if only the current set of synchronous standbys matters, because every commit
+    /// acknowledged under an earlier set has been replicated to the current one.
     pub fn is_covered(&self) -> bool {
         let present = self.set.as_ref();
         self.ack_sets.iter().all(|set| Some(set) == present)
@@ -425,85 +472,98 @@ impl ServiceRole {
     }
 }
 
-/// The disk of an old primary.
+/// Identifies the disk on which an old primary ran, so that a replacement host with the same
+/// instance name is not mistaken for that primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OldPrimaryDisk {
-    /// The disk that the log had recorded for the instance at the grant.
+    /// The disk id that was recorded for the old primary when its successor was chosen.
     #[n(0)]
     Known(#[n(0)] u64),
-    /// A copy had taken the instance's name before the grant (B3b), or the log has no record of that primary.
+    /// The disk is unknown. Either a copy had already taken the instance's name through last copy
+    /// recovery (B3b), or the Raft log has no record of that primary.
     #[n(1)]
     Unknown,
 }
 
 impl OldPrimaryDisk {
-    /// The disk of a primary that had this row at the end of its failover.
+    /// Returns the disk of an old primary, given its instance record at the end of the failover.
     pub(super) fn of(row: Option<&InstanceRow>) -> Self {
         row.filter(|row| row.doubt.is_none()).map_or(Self::Unknown, |row| Self::Known(row.disk))
     }
 }
 
-/// What a restored log knows about the primary from before the restore (protocol.md G1 to G3).
+/// What the coordinators know, after being restored from a backup, about a service's primary from
+/// before the restore. It is used to apply the missing former primary (G1), post-restore fencing
+/// wait (G2) and post-restore data loss (G3) rules.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FormerPrimary {
-    /// The instance that held the role.
+    /// The instance that was the primary.
     #[n(0)]
     pub instance: InstanceName,
-    /// Its disk. An instance of the same name on another disk says nothing about that primary.
+    /// Id of the former primary's disk. An instance with the same name on another disk proves
+    /// nothing about that primary.
     #[n(1)]
     pub disk: u64,
-    /// The epoch of its grant.
+    /// The epoch in which the instance was the primary.
     #[n(2)]
     pub epoch: Epoch,
-    /// It stops acknowledging writes within a ttl after all of these standbys have detached. `None` means
-    /// that it may run indefinitely.
+    /// The standbys that the former primary needs in order to keep running. It stops acknowledging
+    /// writes within one lease TTL after all of them have detached. `None` means that it may run
+    /// indefinitely.
     #[n(3)]
     pub depends_on: Option<BTreeSet<InstanceName>>,
-    /// Each commit that it acknowledged is on at least one of these standbys. `None` means that the loss is
-    /// unknown.
+    /// Standbys such that every commit the former primary acknowledged is on at least one of them.
+    /// `None` means that the data loss is unknown.
     #[n(4)]
     pub synchronous: Option<BTreeSet<InstanceName>>,
-    /// The longest ttl that it may have used.
+    /// The longest lease TTL that the former primary may have used, in milliseconds.
     #[n(5)]
     pub wait_ms: u64,
-    /// The disks of the other instances. A new host under a standby's name proves nothing by its detach,
-    /// because the original may still stream from that primary.
+    /// The disk ids of the other instances. The detachment of a new host with a standby's name
+    /// proves nothing, because the original standby may still stream from the former primary.
     #[n(6)]
     pub standby_disks: BTreeMap<InstanceName, u64>,
-    /// The instances that a failover could promote, each with the standbys of which at least one would have
-    /// every commit that it acknowledged. That set is empty if commits may wait for no standby (G4).
+    /// The instances that a failover could have promoted after the backup was taken. Each maps to
+    /// the standbys of which at least one would have any commit that it acknowledged as primary.
+    /// That set is empty if its commits might wait for no standby. See the possible later primary
+    /// rule (G4).
     #[n(7)]
     pub promotable: BTreeMap<InstanceName, BTreeSet<InstanceName>>,
-    /// Where it ran. The scope of its failover is measured from there.
+    /// The former primary's region and zone, from which the failover scope is measured.
     #[n(8)]
     pub locality: Locality,
 }
 
-/// Of an instance whose start was admitted against its quarantine (B3b).
+/// Marks an instance that was admitted from quarantine because it may have the last copy of the
+/// data (last copy recovery, B3b). Its data may be stale, so promoting it requires an approval.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UntrustedAdmission {
-    /// The entry that admitted it.
+    /// Revision of the log entry that admitted the instance.
     #[n(0)]
     pub since: Revision,
-    /// The cause of the quarantine.
+    /// Why the instance was, or would have been, quarantined.
     #[n(1)]
     pub why: Reason,
-    /// The boot counter that this start presented. It comes again if the answer was lost.
+    /// The start counter that the agent presented. If the reply was lost, the agent retries with
+    /// the same value.
     #[n(2)]
     pub presented: u64,
-    /// Its newest receipt, which proves nothing.
+    /// The instance's newest fence acknowledgement. It is kept apart from the others because it
+    /// does not count as a proof.
     #[n(3)]
     pub receipt: Option<Receipt>,
 }
 
 impl ServiceRole {
-    /// Whether the instance may lack what it acknowledged under a set that is not covered yet.
+    /// Returns true if the instance was admitted from quarantine, and may therefore lack commits
+    /// that it acknowledged as a synchronous standby.
     pub fn has_untrusted_data(&self, name: &InstanceName) -> bool {
         self.instances.get(name).is_some_and(|row| row.doubt.is_some())
     }
 
-    /// The doubt that voids the receipts of an instance. A holder that was granted on its present disk
-    /// speaks for its own epoch.
+    /// Returns the admission from quarantine that makes this instance's fence acknowledgements
+    /// worthless as proofs, if there is one. An instance that became primary after its admission is
+    /// trusted for its own epoch, so the result is then `None`.
     pub fn untrusted_admission(&self, name: &InstanceName) -> Option<&UntrustedAdmission> {
         let doubt = self.instances.get(name)?.doubt.as_ref()?;
         let is_holder = self.holder.as_ref() == Some(name) || leaves_out(Mutant::DoubtUntilCovered);
@@ -511,23 +571,27 @@ impl ServiceRole {
         (!is_granted).then_some(doubt)
     }
 
-    /// The receipt of the open fence from an instance in doubt.
+    /// Returns the acknowledgement of the open fence from an instance that was admitted from
+    /// quarantine.
     pub fn untrusted_receipt(&self, name: &InstanceName) -> Option<&Receipt> {
         let fence = self.fence.as_ref()?.fence;
         self.untrusted_admission(name)?.receipt.as_ref().filter(|receipt| receipt.fence == fence)
     }
 
-    /// Whether the open fence admits starts that would be quarantined.
+    /// Returns true if the open fence accepts agent starts that would otherwise be quarantined, for
+    /// last copy recovery (B3b).
     pub fn admits_quarantined(&self) -> bool {
         self.fence.as_ref().is_some_and(|fence| fence.admits.is_some())
     }
 
-    /// Whether the instance was admitted after the last grant.
+    /// Returns true if the instance was admitted from quarantine after the current primary was
+    /// chosen.
     pub(super) fn is_provisionally_admitted(&self, name: &InstanceName) -> bool {
         self.untrusted_admission(name).is_some_and(|doubt| doubt.since > self.epoch.revision)
     }
 
-    /// The fence is aborted: without a grant, no admitted instance may lead or follow.
+    /// Returns the instances that were admitted during an aborted fence to quarantine. No promotion
+    /// was approved, so their data must not be used for a primary or a standby.
     pub(super) fn quarantine_again(&mut self, revision: Revision) {
         let epoch = self.epoch;
         for row in self.instances.values_mut() {
@@ -540,7 +604,8 @@ impl ServiceRole {
 }
 
 impl Approval {
-    /// Whether it asks to promote an instance in doubt.
+    /// Returns true if the request proposes to promote an instance that was admitted from
+    /// quarantine as the last copy of the data.
     pub fn is_about_last_copy(&self) -> bool {
         matches!(self.question.code(), Some("ask_last_copy" | "ask_last_copy_unproven"))
     }

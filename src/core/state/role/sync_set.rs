@@ -1,5 +1,10 @@
-//! Sync sets under one holder (protocol.md D): a change is committed before it is sent, and A and C
-//! gain the new set; only what the holder saw covered ends the old ones.
+//! Changes the set of synchronous standbys while the primary stays the same.
+//!
+//! A new set is committed to the Raft log before it is sent to the primary, so a failover always
+//! knows every set that could have acknowledged a commit. The new set is added to `ack_sets` and
+//! `uncovered_sets`. Older sets are removed only when the primary has completed a commit under the
+//! new set, which proves that the new set has all earlier commits. This is the sync set coverage
+//! rule (D6).
 
 use std::collections::BTreeSet;
 
@@ -18,6 +23,8 @@ use crate::role::{DesiredRole, SyncSet};
 use crate::spec::{Policy, ReplicationMode, ServiceSpec, TooFewSync};
 use crate::state::journal::Transaction;
 
+/// Makes `k` of `members` the new set of synchronous standbys, provided that the current set still
+/// has the revision `seen`.
 pub(super) fn change_sync_set(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -68,6 +75,7 @@ fn require_set_revision(
     Err(Rejection::Conflict { what, name, expected: seen, found: present.revision })
 }
 
+/// Checks that the policy allows `k` of `members` as the primary's set of synchronous standbys.
 fn validate_sync_set(
     spec: &ServiceSpec,
     policy: &Policy,
@@ -107,7 +115,9 @@ fn validate_sync_set(
     Ok(())
 }
 
-/// The holder saw a transaction, begun after the names of this set were in force, return under it.
+/// Records that the current set of synchronous standbys has every earlier commit, and drops the
+/// older sets. The evidence is a transaction on the primary that began after this set took effect
+/// and was acknowledged by it.
 pub(super) fn mark_covered(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -130,7 +140,7 @@ pub(super) fn mark_covered(
     let outcome = reason!(set_covered, set = present, ended_count = ended);
     role.ack_sets = vec![present.clone()];
     role.uncovered_sets = vec![present];
-    // It returned under this epoch's names, so the holder acts.
+    // A commit completed under this epoch's set, so the primary has confirmed its grant.
     role.confirmed = true;
     save_role(tx, name, role);
     outstanding::clear_risks(tx, name);

@@ -1,8 +1,11 @@
-//! Commits that do not wait for the sync set, for example under `synchronous_commit = off` (protocol.md D).
+//! Records whether the primary has commits that do not wait for its synchronous standbys, for
+//! example because of `synchronous_commit = off`.
 //!
-//! The receipts of standbys prove nothing about such commits. The primary's agent reports them to the leader,
-//! which records them here, so that the next leader knows them too. The record outlasts a failover and a
-//! restore of the coordinators, because the setting usually does. Only a primary's report ends it.
+//! The standbys' fence acknowledgements prove nothing about such commits, so the data loss of a
+//! failover is then unknown. The primary's agent reports these commits to the Raft leader, which
+//! writes the fact to the Raft log so that the next leader knows it too. The record survives a
+//! failover and a restore of the coordinators, because the setting usually does. Only a primary's
+//! report clears it.
 
 use super::grant_checks::FailoverEvidence;
 use super::{
@@ -15,17 +18,20 @@ use crate::reply::{Rejection, Reply};
 use crate::state::journal::Transaction;
 
 impl FailoverEvidence<'_> {
-    /// Whether the last primary that could tell has reported commits that skip the standbys.
+    /// Returns true if the latest report from a primary said that some commits do not wait for the
+    /// synchronous standbys.
     pub fn has_unprotected_commits(&self) -> bool {
         self.fencing_evidence.is_some_and(|row| row.unprotected_since.is_some())
     }
 
-    /// Whether the receipts of the sync set leave the loss unknown.
+    /// Returns true if a failover's data loss is unknown even for a candidate with all WAL of the
+    /// synchronous standbys, because some commits did not wait for them.
     pub(super) fn may_lose_unprotected_commits(&self) -> bool {
         self.has_unprotected_commits() && !leaves_out(Mutant::UnprotectedLossUnknown)
     }
 }
 
+/// Records whether all of the primary's commits wait for its synchronous standbys.
 pub(super) fn record_commit_protection(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -34,7 +40,8 @@ pub(super) fn record_commit_protection(
 ) -> Result<Reply, Rejection> {
     require_coordinator(tx)?;
     let (service, role, primary) = load_with_primary(tx, name, epoch)?;
-    // An open approval request has shown a loss, which must not change under it.
+    // Refuse the change during a fence, because it would alter the data loss that an open approval
+    // request has already shown.
     require_no_fence(&role)?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
     if case.has_unprotected_commits() != are_protected {

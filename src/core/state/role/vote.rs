@@ -1,7 +1,9 @@
-//! The answers of people to a question (protocol.md H1). The order of the log decides every race.
+//! Applies approvers' votes to a failover's approval request, under the distinct approvers rule
+//! (H1). The order of entries in the Raft log decides every race.
 //!
-//! The yes that completes an approval also opens the fence, if there is none yet. So a renewal of the old
-//! primary comes either before that entry and withdraws the question, or after it and is refused (H3).
+//! If fencing has not begun, the vote that completes an approval also starts it, in the same log
+//! entry. A lease renewal from the old primary therefore either comes first and withdraws the
+//! request, or comes later and is refused. This is the cross-region approval rule (H3).
 
 use super::approval_request::VoteChoice;
 use super::row::{Approval, RoleOperation};
@@ -19,6 +21,8 @@ use crate::state::extras;
 use crate::state::journal::Transaction;
 use crate::state::version::DRILLS_LEVEL;
 
+/// Records one approver's vote, and starts fencing if the vote completes an approval that was
+/// requested before the fence.
 pub(in crate::state) fn cast_vote(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
@@ -64,7 +68,12 @@ pub(in crate::state) fn cast_vote(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-/// The open question with this number, or what became of it.
+/// Returns the open approval request with this id, together with its operation and the operation's
+/// id.
+///
+/// # Errors
+/// If the request is no longer open, the rejection explains whether it was replaced, withdrawn or
+/// overtaken by the operation's outcome.
 fn find_open_request(
     tx: &Transaction<'_>,
     name: &ServiceName,

@@ -1,5 +1,10 @@
-//! What the promises of the last renewal prove: the end of a hold in lease mode (protocol.md K8), and the
-//! loss under a hard RPO (H8).
+//! Derives failover evidence from the promises in the primary's last lease renewal.
+//!
+//! A *witness* is a standby that the renewal lists, and whose WAL flushes the primary depends on.
+//! In lease mode, the primary stays in failsafe mode only while every witness keeps flushing, so
+//! one detached witness eventually stops it (the witness fencing rule, K8). With a hard recovery
+//! point objective (RPO), the primary blocks commits before a witness falls further behind than the
+//! RPO, which limits a failover's data loss (the recovery point bound, H8).
 
 use std::collections::BTreeSet;
 
@@ -15,7 +20,8 @@ impl<'a> FailoverEvidence<'a> {
         Some((last, last.report.promises.as_deref()?))
     }
 
-    /// The hold by which the primary may outlive its lease.
+    /// Returns the terms under which the primary may continue in failsafe mode after its lease
+    /// expires, as promised in its last renewal.
     pub fn failsafe_promise(&self) -> Option<&'a FailsafePromise> {
         self.last_renewal_promises()?
             .1
@@ -24,23 +30,27 @@ impl<'a> FailoverEvidence<'a> {
             .filter(|_| !leaves_out(Mutant::HoldNeedsWitness))
     }
 
-    /// The run of the fencer whose primary may have outlived its lease, under a hold or a pause.
+    /// Returns the id of the fencer process whose primary may still be running after its lease
+    /// expired, because of failsafe mode or a maintenance pause.
     pub fn fencer_that_may_continue(&self) -> Option<Nonce> {
         self.failsafe_promise().map(|hold| hold.run).or_else(|| self.paused_fencer())
     }
 
-    /// The witnesses of that hold. A receipt of one of them ends it.
+    /// Returns the standbys that the primary needs in order to stay in failsafe mode. A fence
+    /// acknowledgement from any one of them leads to the end of that mode.
     pub fn failsafe_witnesses(&self) -> impl Iterator<Item = &'a InstanceName> + use<'a> {
         self.failsafe_promise().into_iter().flat_map(|hold| &hold.witnesses)
     }
 
-    /// Whether the leader has waited after the receipt of a witness, under the open fence.
+    /// Returns true if the old primary's failsafe mode has ended: a witness has acknowledged the
+    /// open fence, and the Raft leader has recorded that the required wait is over.
     pub fn has_failsafe_ended(&self) -> bool {
         let fence = self.role.fence.as_ref().map(|fence| fence.fence);
         fence.is_some() && self.fencing_evidence.and_then(|row| row.witnessed) == fence
     }
 
-    /// Whether an instance whose WAL reaches to `held` has all that one of the witnesses has flushed.
+    /// Returns true if `candidate`, whose WAL ends at `held`, is one of `witnesses` or has all the
+    /// WAL that one of them reported in its fence acknowledgement.
     pub(super) fn has_witness_wal(
         &self,
         witnesses: &BTreeSet<InstanceName>,
@@ -54,8 +64,12 @@ impl<'a> FailoverEvidence<'a> {
             || leaves_out(Mutant::LossOfWitness)
     }
 
-    /// The hard RPO of the last renewal with its witnesses, if that proves something. A later start of the
-    /// agent does not know the promise.
+    /// Returns the hard recovery point objective (RPO) in milliseconds that the primary promised in
+    /// its last renewal, and the standbys that witness it.
+    ///
+    /// Returns `None` if there is no promise that can be relied on. The fencer must be guaranteed
+    /// to kill PostgreSQL, and the agent must not have restarted since, because a new agent does
+    /// not know the promise.
     pub fn hard_rpo(&self) -> Option<(u64, &'a BTreeSet<InstanceName>)> {
         let (last, promises) = self.last_renewal_promises()?;
         let session = self.role.instances.get(&last.instance).map(|row| row.session);
@@ -64,7 +78,9 @@ impl<'a> FailoverEvidence<'a> {
         promises.rpo.as_ref().filter(|_| is_kept).map(|rpo| (rpo.ms, &rpo.witnesses))
     }
 
-    /// H8: the time whose commits of the holder this candidate lacks at most.
+    /// Returns the maximum data loss in milliseconds if `candidate` is promoted, under the recovery
+    /// point bound (H8). Returns `None` unless a hard RPO applies and the candidate has all the WAL
+    /// of a witness.
     pub fn hard_rpo_ms(&self, candidate: &InstanceName, held: &Position) -> Option<u64> {
         let (ms, witnesses) = self.hard_rpo()?;
         self.has_witness_wal(witnesses, candidate, held).then_some(ms)

@@ -1,4 +1,5 @@
-//! What the log and snapshots hold, against the golden files (docs/internals/formats.md).
+//! Checks the encoding of Raft log entries and snapshots against the golden files
+//! (docs/internals/formats.md).
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Tests of the state machine from the outside: entries in, `Applied` and snapshots out.
+//! Black-box tests of the replicated state machine. They apply log entries, and check the resulting
+//! `AppliedEntry` values and snapshots.
 #![allow(clippy::unwrap_used)]
 
 mod formats;

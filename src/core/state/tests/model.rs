@@ -1,5 +1,6 @@
-//! Random histories: the invariants hold after every entry, replicas stay byte-equal, a snapshot
-//! at any point plus the suffix equals the full replay, and hostile bytes never panic.
+//! Property tests that apply random command sequences to the state machine. The invariants must
+//! hold after every entry, replicas must stay byte-identical, and a snapshot at any point plus the
+//! remaining entries must equal a full replay. Malformed input must never cause a panic.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,6 @@
-//! Poison entries: unreadable, invariant-breaking, panicking. One service stands still, on all
-//! replicas alike, and everything else goes on.
+//! Tests poison entries, which are log entries that cannot be decoded, break an invariant or cause
+//! a panic. Every replica quarantines the affected service in the same way, and all other services
+//! continue.
 
 use super::*;
 use crate::command::EntryScope as Touches;

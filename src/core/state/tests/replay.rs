@@ -1,11 +1,10 @@
-//! Replays the logs that releases recorded, and compares the state's hash after each entry.
+//! Replays the Raft logs that releases recorded, and compares the state hash after each entry
+//! (docs/internals/formats.md explains how a release records its log). The hash covers replies,
+//! rows and audit records including their texts, and coordinators of two releases stop when their
+//! hashes differ, so a reworded refusal must fail here first.
 //!
-//! The hash covers replies, rows and audit records with their texts. Nodes of two releases stop when their
-//! hashes differ, so a reworded refusal must fail here first. docs/internals/formats.md says how a release
-//! records its log.
-//!
-//! A file is a tree of logs in depth-first order. Each line has depth, revision, kind, the entry in
-//! hexadecimal, the hash after the entry, and the reply for readers.
+//! Each file is a tree of logs in depth-first order, in which a line holds the depth, revision,
+//! kind, entry in hexadecimal, resulting hash and a human-readable reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,6 +1,7 @@
-//! Random role changes of two services by several agents: the invariants hold after every entry, a
-//! snapshot at any point plus the suffix equals the full replay, epochs rise, and no grant lacks what
-//! the law asks of it, looked at from the outside.
+//! Property tests in which several agents drive random role changes in two services. The invariants
+//! must hold after every entry, epochs must increase, and a snapshot at any point plus the
+//! remaining entries must equal a full replay. An independent check verifies that every grant of
+//! the primary role has the proofs that the protocol requires.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The verbs of role changes in scripts, and how roles are shown.
+//! Parses the role change commands of the test scripts, and formats role state for the scripts'
+//! output.
 
 use std::fmt::Write as _;
 

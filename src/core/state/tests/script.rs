@@ -1,10 +1,13 @@
-//! Runs the scripts of `testdata`: each block is commands, `----`, and what came of them.
-//! `UPDATE=1 cargo test -p regent-core` writes the outcome into the files; read the diff.
+//! Runs the scripts in `testdata`, where each block has commands, a `----` line and the expected
+//! output, and revisions count up from 1. `UPDATE=1 cargo test -p regent-core` rewrites the
+//! expected output, so review the diff afterwards.
 //!
-//! A command is a verb, then words in its order, then `key=value` options; `lane=3:1` makes any
-//! command the first of lane 3, `by=agent/orders/pg1` lets another principal send it. `!` in front
-//! wants success and shows nothing; `@fence` and the like stand for what is in force. Revisions
-//! count up from 1. The verbs of roles are in `role_words.rs`.
+//! A command is a verb (see `role_words.rs` for role changes), its positional arguments and then
+//! `key=value` options, with these additions:
+//! - `lane=3:1` sends any command as the first one in idempotency slot 3.
+//! - `by=agent/orders/pg1` sends the command as another principal.
+//! - A leading `!` requires success and prints nothing.
+//! - Placeholders such as `@fence` expand to the current value.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,5 +1,6 @@
-//! What an entry costs. Not a benchmark to compare releases by: a net under mistakes of another
-//! order, with bounds that a busy machine in the dev profile keeps. `--nocapture` prints figures.
+//! Checks the time that applying a log entry takes, to catch order-of-magnitude regressions. The
+//! limits are loose enough for a busy machine and the dev profile, so this is not a benchmark for
+//! comparing releases. `--nocapture` prints the measurements.
 
 use std::time::Instant;
 

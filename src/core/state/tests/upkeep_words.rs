@@ -1,4 +1,5 @@
-//! The verbs of settings and work in scripts, and how they are shown.
+//! Parses the settings and maintenance commands of the test scripts, and formats maintenance state
+//! for the scripts' output.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! One base backup, as the backup program lists it.
+//! Describes a base backup as the backup program lists it, and parses WAL segment file names.
 
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
@@ -10,26 +10,27 @@ use crate::postgres::wal::timeline_history::TimelineHistory;
 pub enum RetentionMode {
     /// An operator or a schedule asked for the backup, so the backup program applies its retention policy.
     Apply,
-    /// Regent takes the backup on its own. A flapping archive would otherwise expire all older backups.
+    /// Regent takes the backup automatically, so retention is skipped. Otherwise an intermittently
+    /// failing archive could trigger so many backups that all older ones expire.
     Skip,
 }
 
-/// One base backup.
+/// A base backup in the archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchivedBackup {
-    /// The backup program's name for it.
+    /// The backup program's identifier for the backup.
     pub id: String,
-    /// Its system identifier.
+    /// System identifier of the backed-up cluster.
     pub system: u64,
-    /// Its major version.
+    /// PostgreSQL major version of the backed-up cluster.
     pub version: u32,
-    /// When it was complete.
+    /// Time at which the backup finished.
     pub finished_at: WallMs,
-    /// Its size after a restore.
+    /// Size of the restored data directory, in bytes.
     pub bytes: u64,
-    /// How many tablespaces it has outside of the data directory.
+    /// Number of tablespaces outside the data directory.
     pub tablespace_count: u32,
-    /// The damage that the backup program has found in it, such as a wrong page checksum.
+    /// Damage that the backup program found in the backup, such as a wrong page checksum.
     pub damage: Option<String>,
     /// The warnings of the backup program, if this process has just taken the backup.
     pub warnings: Vec<String>,
@@ -39,12 +40,13 @@ pub struct ArchivedBackup {
 }
 
 impl ArchivedBackup {
-    /// A sentence about its damage; `None`: none is known.
+    /// Returns a message that describes the backup's damage, or `None` if no damage is known.
     pub fn damage_text(&self) -> Option<String> {
         self.damage.as_ref().map(|damage| format!("backup {} is damaged: {damage}", self.id))
     }
 
-    /// Whether replay from this backup can follow that line.
+    /// Returns true if WAL replay from this backup can follow the timeline history `line` of the
+    /// cluster `system`.
     pub(in crate::postgres) fn is_on_history(&self, system: u64, line: &TimelineHistory) -> bool {
         let timeline = timeline_of(&self.first_segment);
         let mut ancestors = line.ancestors.iter();
@@ -53,18 +55,19 @@ impl ArchivedBackup {
                 || ancestors.any(|it| Some(it.timeline) == timeline && self.stop <= it.end))
     }
 
-    /// The name of its first segment tells the size. Only at the beginning of each 4 GiB do several sizes
-    /// fit.
+    /// Infers the WAL segment size from the backup's start LSN and the name of its first segment.
+    /// Several sizes fit only at the beginning of each 4 GiB of WAL, so `likely` is tried first.
     pub(crate) fn segment_bytes(&self, likely: Option<u64>) -> Option<u64> {
         let fits = |size: &u64| segment_of(&self.first_segment, *size) == Some(self.start.0 / size);
         likely.into_iter().chain(SEGMENT_SIZES_MIB.map(|mib| mib << 20)).find(fits)
     }
 }
 
-/// Sizes of a segment in MiB, the usual ones first.
+/// Possible WAL segment sizes in MiB, with the common ones first.
 pub(crate) const SEGMENT_SIZES_MIB: [u64; 11] = [16, 4, 64, 1, 2, 8, 32, 128, 256, 512, 1024];
 
-/// The number of the segment in a file of this name.
+/// Parses the segment number from a WAL file name. Returns `None` if the name is not that of a
+/// segment.
 pub(in crate::postgres) fn segment_of(name: &str, segment_bytes: u64) -> Option<u64> {
     let part = |at: usize| u64::from_str_radix(name.get(at..at + 8)?, 16).ok();
     (name.len() == 24).then_some(part(8)? * ((1 << 32) / segment_bytes) + part(16)?)

@@ -1,7 +1,9 @@
-//! What an archive holds: backups, segments and histories.
+//! Parses the backup program's listing of an archive: base backups, WAL segments and timeline
+//! history files.
 //!
-//! The times of archived files are those of the storage, and each copy of a repository renews them. They
-//! estimate how much WAL a moment needs, and can object to a history. They never choose one.
+//! File times come from the storage, and copying a repository resets them. They are therefore used
+//! only to estimate how much WAL a target time needs and to rule out a timeline history, never to
+//! choose one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,25 +19,25 @@ use crate::postgres::programs::Programs;
 use crate::postgres::wal::pg_wal;
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
-/// The output of the verb `list`.
+/// The parsed output of the backup program's `list` command.
 #[derive(Clone, Debug, Default)]
 pub(in crate::postgres) struct ArchiveCatalog {
     pub backups: Vec<ArchivedBackup>,
-    /// By system and name: when it was archived.
+    /// Time at which each WAL segment was archived, keyed by system identifier and file name.
     pub(super) segments: BTreeMap<(u64, String), WallMs>,
-    /// By system and timeline.
+    /// Timeline histories, keyed by system identifier and timeline.
     pub(super) histories: BTreeMap<(u64, u32), TimelineHistory>,
-    /// By the id of a backup.
+    /// Reported damage, keyed by backup id.
     damage: BTreeMap<String, String>,
-    /// The parts of the archive that the list lacks, each with the cause.
+    /// The parts of the archive that the backup program could not list, each with the cause.
     pub unreadable: Vec<String>,
     /// Other warnings of the backup program.
     pub warnings: Vec<String>,
-    /// The program has the verb `update`.
+    /// True if the backup program supports the `update` command.
     pub can_update: bool,
 }
 
-/// The data directory beside the restore. Its WAL is newer than the archive's.
+/// State of this instance's current data directory, whose WAL is newer than the archive's.
 #[derive(Clone, Debug, Default)]
 pub(in crate::postgres) struct LiveCluster {
     pub system: u64,
@@ -52,7 +54,8 @@ fn parse_unix_seconds(word: &str) -> Option<WallMs> {
 }
 
 impl TimelineHistory {
-    /// The file that has this segment. The segment of a fork is in the file of the newer timeline.
+    /// Returns the name of the WAL file that holds segment `number`. A segment that contains a
+    /// timeline switch belongs to the newer timeline.
     pub(in crate::postgres) fn segment_file_name(&self, number: u64, segment_bytes: u64) -> String {
         let older = self.ancestors.iter().find(|it| number < it.end.0 / segment_bytes);
         let timeline = older.map_or(self.timeline, |it| it.timeline);
@@ -64,7 +67,7 @@ impl TimelineHistory {
 }
 
 impl LiveCluster {
-    /// `None`: the data directory has no cluster that can be read.
+    /// Reads the state of the data directory. Returns `None` if it contains no readable cluster.
     pub async fn read(
         options: &PostgresOptions,
         programs: &Programs,
@@ -93,7 +96,8 @@ impl LiveCluster {
 }
 
 impl ArchiveCatalog {
-    /// Takes one line; `None`: it is malformed. A line of an unknown kind is of a later contract.
+    /// Parses one line of `list` output, and returns `None` if the line is malformed. Unknown line
+    /// types are ignored, because they belong to a later version of the backup program contract.
     pub fn parse_line(&mut self, line: &str) -> Option<()> {
         let words: Vec<_> = line.split_whitespace().collect();
         match words[..] {
@@ -136,25 +140,27 @@ impl ArchiveCatalog {
         Some(())
     }
 
-    /// Whether the archive lacks a segment, and has an earlier one. Retention removes only the oldest ones.
+    /// Returns true if the segment is missing although an earlier one is archived. That is a real
+    /// gap, because retention removes only the oldest segments.
     pub fn has_gap_at(&self, system: u64, name: &str) -> bool {
         let key = (system, name.to_owned());
         !self.segments.contains_key(&key)
             && self.segments.range((system, String::new())..key).next().is_some()
     }
 
-    /// When a segment was archived; `None`: the archive lacks it.
+    /// Returns the time at which a segment was archived, or `None` if the archive lacks it.
     pub fn archived_at(&self, system: u64, name: &str) -> Option<WallMs> {
         self.segments.get(&(system, name.to_owned())).copied()
     }
 
-    /// The systems of which the archive has a backup or WAL.
+    /// Returns the system identifiers for which the archive has a backup or WAL.
     pub fn systems(&self) -> BTreeSet<u64> {
         let of_wal = self.segments.keys().map(|(system, _)| *system);
         of_wal.chain(self.backups.iter().map(|it| it.system)).collect()
     }
 
-    /// The unreadable parts and the warnings, as sentences.
+    /// Returns a message for each unreadable part of the archive and each warning of the backup
+    /// program.
     pub fn caveats(&self) -> Vec<String> {
         let parts =
             self.unreadable.iter().map(|it| format!("a part of the archive cannot be read: {it}"));
@@ -163,8 +169,9 @@ impl ArchiveCatalog {
             .collect()
     }
 
-    /// When the newest segment of a system was archived. `None`: its files may have the times of a copy, as
-    /// the segment of its newest backup shows.
+    /// Returns the time at which the newest segment of a system was archived. Returns `None` if the
+    /// file times cannot be trusted: if the newest backup's first segment is dated after that
+    /// backup, the repository may have been copied.
     fn last_archived_at(&self, system: u64) -> Option<WallMs> {
         let backup =
             self.backups.iter().filter(|it| it.system == system).max_by_key(|it| it.finished_at)?;
@@ -173,7 +180,7 @@ impl ArchiveCatalog {
         times.max().filter(|_| first.0 <= backup.finished_at.0 + BACKUP_SLACK_MS)
     }
 
-    /// Whether the archive lists this file.
+    /// Returns true if the archive lists this WAL segment.
     pub fn has_segment(&self, system: u64, name: &str) -> bool {
         self.segments.contains_key(&(system, name.to_owned()))
     }
@@ -201,7 +208,7 @@ impl ArchiveCatalog {
     fn branch(&self, system: u64, timeline: u32, live: Option<&LiveCluster>) -> TimelineBranch {
         let own = live.filter(|live| live.system == system);
         let backup = self.backups.iter().find(|it| it.system == system);
-        // An upgrade keeps the size of a segment.
+        // A major upgrade keeps the WAL segment size.
         let likely = live.map(|live| live.segment_bytes);
         let size = backup.or(self.backups.first()).and_then(|it| it.segment_bytes(likely));
         let (line, size) =
@@ -233,7 +240,7 @@ impl ArchiveCatalog {
         }
     }
 
-    /// Each timeline that the archive or the instance knows of, with its ancestors.
+    /// Returns every timeline that the archive or this instance knows, each with its ancestors.
     pub fn timelines(&self, live: Option<&LiveCluster>) -> Vec<TimelineBranch> {
         let named = |(system, name): (u64, &str)| Some((system, timeline_of(name)?));
         let segments = self.segments.keys().map(|(system, name)| (*system, name.as_str()));

@@ -1,6 +1,8 @@
-//! Tests a backup program against its contract (docs/backups.md), with clusters of the test's own.
+//! Tests a backup program against its contract (docs/backups.md), using temporary PostgreSQL
+//! clusters.
 //!
-//! It must never touch the service's data or archive: the program gets another name and other directories.
+//! The program is given a different service name and different directories, so that the test cannot
+//! touch the service's data or archive.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -20,22 +22,22 @@ use crate::postgres::options::{Archive, PostgresOptions};
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::programs::Programs;
 
-/// The name of the socket. No server of the test listens on a network.
+/// The port only determines the name of the Unix socket. The test's servers do not listen on TCP.
 const PORT: u16 = 5432;
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTERS: [&str; 3] = ["first", "restored", "upgraded"];
 
-/// The rule of the contract that a program has broken.
+/// A violation of the backup program contract.
 #[derive(Debug, thiserror::Error)]
 #[error("{rule}: {why}")]
 pub struct ContractViolation {
-    /// The rule.
+    /// The contract rule that was violated.
     pub rule: &'static str,
-    /// What the test saw.
+    /// The behavior that the test observed.
     pub why: String,
 }
 
-/// What the test saw instead of the expected result.
+/// Describes what the test observed instead of the expected result.
 struct TestFailure(String);
 type TestResult<T = ()> = Result<T, TestFailure>;
 
@@ -61,7 +63,8 @@ async fn check_rule<T>(
     Ok(value)
 }
 
-/// The test's directory. A drop stops its servers, and removes it.
+/// The test's temporary directory and archive. Dropping it stops the test's servers and removes the
+/// directory.
 struct ConformanceFixture<'a> {
     dir: PathBuf,
     archive: Archive,
@@ -75,7 +78,7 @@ impl Drop for ConformanceFixture<'_> {
             let (program, before) = self.programs.command_line("pg_ctl");
             let mut stop = std::process::Command::new(program);
             stop.args(before).args(["stop", "-m", "immediate", "-D"]).arg(self.dir.join(name));
-            // Most of them do not run.
+            // Errors are ignored, because most of these clusters are not running.
             let _ = stop.current_dir("/").output();
         }
         let _ = fs::remove_dir_all(&self.dir);
@@ -83,10 +86,11 @@ impl Drop for ConformanceFixture<'_> {
 }
 
 impl Postgres {
-    /// Tests the backup program in the new archive `name`. `passed` hears each rule that the program keeps.
+    /// Tests the backup program against a new archive called `name`. Calls `passed` for each rule
+    /// that the program satisfies.
     ///
     /// # Errors
-    /// The first rule that the program breaks.
+    /// Returns the first rule that the program violates.
     pub async fn test_backup_program(
         &self,
         name: &str,
@@ -175,7 +179,7 @@ impl ConformanceFixture<'_> {
         Ok(chown(path, Some(owner.uid()), Some(owner.gid()))?)
     }
 
-    /// Makes a cluster, and returns its system identifier.
+    /// Creates a cluster with `initdb`, and returns its system identifier.
     async fn create_cluster(&self, cluster: &str) -> TestResult<u64> {
         let options = self.options(cluster);
         let data = &options.data_dir;
@@ -203,7 +207,8 @@ impl ConformanceFixture<'_> {
     }
 
     async fn run_pg_ctl(&self, cluster: &str, verb: &str) -> TestResult {
-        // By its whole path, a program gets the whole environment, which the backup program may need.
+        // A program that is started by its full path inherits the whole environment, which the
+        // backup program may need.
         let pg_ctl = self.programs.path("pg_ctl").display().to_string();
         let (data, log) = (self.dir.join(cluster), self.dir.join("log"));
         let words = [
@@ -233,7 +238,8 @@ impl ConformanceFixture<'_> {
         Ok(())
     }
 
-    /// Ends the present segment, waits for the archiver, and returns the segment's name.
+    /// Switches to a new WAL segment, waits for the archiver, and returns the name of the finished
+    /// segment.
     async fn switch_wal_segment(&self) -> TestResult<String> {
         let name = self.sql("SELECT pg_walfile_name(pg_switch_wal()) FROM txid_current()").await?;
         let is_done =
@@ -311,7 +317,8 @@ impl ConformanceFixture<'_> {
         Ok(it)
     }
 
-    /// Returns the last segment.
+    /// Checks that `list` shows every segment archived since the backup. Returns the name of the
+    /// last segment.
     async fn check_archiving(&self, backup: &ArchivedBackup) -> TestResult<String> {
         self.sql("INSERT INTO t VALUES (2)").await?;
         let (last, catalog) = (self.switch_wal_segment().await?, self.list().await?);
@@ -350,7 +357,7 @@ impl ConformanceFixture<'_> {
             format!("the content of {name} has changed in the archive"),
         )?;
         fs::remove_file(&to)?;
-        // A standby archives the end of its old timeline under such a name.
+        // A promoted standby archives the last segment of its old timeline as a `.partial` file.
         let (missing, partial) =
             ("0000000100000000000000F0", self.dir.join("0000000100000000000000F0.partial"));
         self.write(&partial, &fs::read(self.segment_path(name))?)?;

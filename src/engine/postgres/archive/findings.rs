@@ -1,7 +1,9 @@
-//! The primary looks for foreign WAL in its archive, and records what it finds in the data (R11).
+//! Detects WAL that another server wrote into the service's archive, as the single archive writer
+//! rule (R11) requires.
 //!
-//! A finding must never depend on one host's memory, because it has to outlast a role change. The primary's
-//! host only keeps a copy, for a restore while its server is down.
+//! The primary records its findings in the table `regent.archive_timeline`, so that they are
+//! replicated and survive a role change. The primary's host also keeps a local copy, for a restore
+//! while PostgreSQL is down.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,21 +26,24 @@ use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::{pg_wal, timeline_history};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// In the state directory: the findings as this host last saw them on its primary.
+/// File in the state directory with the findings as this host last saw them while it was the
+/// primary.
 const FINDINGS_COPY_FILE: &str = "archive-timelines";
-/// In the state directory: the name and checksum of the first conflicting file on the primary's timeline.
+/// File in the state directory with the name and checksum of the first conflicting segment on the
+/// primary's timeline.
 const CONFLICT_FILE: &str = "archive-conflict";
 
 fn read_bytes(path: &Path) -> Result<Vec<u8>, DiskError> {
     std::fs::read(path).map_err(|source| DiskError::Io { what: "read", path: path.into(), source })
 }
 
-/// Whether two copies of a segment have different records. A clone pads its last segment with zeros.
+/// Returns true if two copies of a segment contain different WAL. Zero bytes in the local copy are
+/// ignored, because a clone pads its last segment with zeros.
 fn segments_differ(own: &[u8], archived: &[u8]) -> bool {
     own.iter().zip(archived).any(|(own, archived)| *own != 0 && own != archived)
 }
 
-/// The statements that add or replace these findings, of which there is at least one.
+/// Builds the SQL that inserts or replaces these findings. `findings` must not be empty.
 fn upsert_findings_sql(service: &str, system: u64, findings: &TimelineFindings) -> String {
     let service = escape_literal(service);
     let row = |(timeline, it): (&u32, &TimelineFinding)| {
@@ -61,7 +66,7 @@ fn upsert_findings_sql(service: &str, system: u64, findings: &TimelineFindings) 
     )
 }
 
-/// The first line of a copy of the findings.
+/// Returns the header line of the local copy of the findings.
 fn copy_header(service: &str, system: u64) -> String {
     format!("# The timelines in the archive of {service}, system {system}. Written by Regent.\n")
 }
@@ -73,7 +78,8 @@ fn format_copy(title: String, findings: &TimelineFindings) -> String {
     })
 }
 
-/// `None`: the copy is of another archive or format.
+/// Parses the local copy of the findings. Returns `None` if it belongs to another archive or has
+/// another format.
 fn parse_copy(title: &str, text: &str) -> Option<TimelineFindings> {
     let finding = |line: &str| {
         let mut words = line.split(' ');
@@ -85,7 +91,7 @@ fn parse_copy(title: &str, text: &str) -> Option<TimelineFindings> {
 }
 
 impl Postgres {
-    /// The findings that the data has recorded for a system.
+    /// Reads the findings for a system identifier from the database.
     async fn recorded_findings(&self, system: u64) -> Result<TimelineFindings, DiskError> {
         let service = escape_literal(&self.archive()?.service);
         let read = async {
@@ -115,14 +121,16 @@ impl Postgres {
         read.await.map_err(sql_to_disk_error)
     }
 
-    /// The recorded findings, or this host's copy of them if the server does not answer. A server that is
-    /// down must not prevent a restore, so a host without a copy knows of none.
+    /// Returns the findings from the database, or from this host's copy if PostgreSQL does not
+    /// respond. A stopped server must not prevent a restore, so the result is empty if there is no
+    /// copy either.
     pub(super) async fn known_findings(&self, system: u64) -> TimelineFindings {
         let recorded = self.recorded_findings(system).await.ok();
         recorded.or_else(|| self.copied_findings(system)).unwrap_or_default()
     }
 
-    /// This host's copy of the findings; `None`: it has not surveyed the archive as a primary of that system.
+    /// Reads this host's copy of the findings. Returns `None` if the host has never scanned the
+    /// archive as a primary of that system.
     pub(super) fn copied_findings(&self, system: u64) -> Option<TimelineFindings> {
         let text = durable::read(&self.options.state_dir.join(FINDINGS_COPY_FILE)).ok()??;
         parse_copy(&copy_header(&self.archive().ok()?.service, system), &text)
@@ -142,7 +150,7 @@ impl Postgres {
         }
     }
 
-    /// Adds or replaces findings, on a primary.
+    /// Inserts or replaces findings in the database. Runs only on a primary.
     async fn record_findings(
         &self,
         system: u64,
@@ -169,8 +177,9 @@ impl Postgres {
             .map_err(sql_to_disk_error)
     }
 
-    /// Records a conflict on the present timeline, because the next primary may no longer have the
-    /// segment to compare. Removes the record once an operator has made room for the service's own segment.
+    /// Records a conflict on the current timeline, because the next primary may no longer have the
+    /// segment to compare. Removes the record once an operator has let the service's own segment
+    /// replace the foreign one.
     pub(super) async fn update_own_conflict(
         &self,
         live: &LiveCluster,
@@ -214,13 +223,14 @@ impl Postgres {
         Ok(())
     }
 
-    /// The name and the checksum of an archived file.
+    /// Returns the name and the checksum of an archived file as one line of text.
     async fn fingerprint(&self, name: &str) -> Result<String, DiskError> {
         Ok(format!("{name} {:08x}\n", crc32c::crc32c(&self.fetch_bytes(name).await?)))
     }
 
-    /// Whether the primary's segment has replaced the conflicting one. The archiver's success does not prove
-    /// that, because a backup program with a full queue can drop a segment.
+    /// Returns true if the primary's segment has replaced the conflicting one in the archive. The
+    /// archiver's success does not prove this, because a backup program with a full queue can drop
+    /// a segment.
     async fn is_replaced(&self, live: &LiveCluster, name: &str) -> Result<bool, DiskError> {
         if live.files.contains(name) {
             return Ok(!self.is_archived_differently(name).await?);
@@ -231,8 +241,8 @@ impl Postgres {
         }
     }
 
-    /// The segment of the present timeline that blocks the archiver now, or that the archive has although the
-    /// primary has not finished it.
+    /// Returns the number of a conflicting segment on the current timeline: one that blocks the
+    /// archiver, or one that is already archived although the primary has not finished writing it.
     async fn find_current_timeline_conflict(
         &self,
         live: &LiveCluster,
@@ -242,7 +252,8 @@ impl Postgres {
         if self.is_blocked_at(live, due, catalog).await {
             return Some(due);
         }
-        // The list is older than this position, so it has none of the primary's own files from there on.
+        // The archive was listed before this query, so any listed segment from this position on
+        // cannot be the primary's own.
         let sql = "SELECT CASE WHEN NOT pg_is_in_recovery()
             THEN pg_walfile_name(pg_current_wal_insert_lsn()) END AS name";
         let by = Instant::now() + QUERY_TIMEOUT;
@@ -260,14 +271,15 @@ impl Postgres {
             .find_map(|(_, name)| segment_of(name, live.segment_bytes))
     }
 
-    /// The known findings, and those that no survey has recorded yet.
+    /// Returns the known findings, plus those that no archive scan has recorded yet.
     async fn current_findings(&self, system: u64) -> TimelineFindings {
         let mut findings = self.known_findings(system).await;
         let Ok(Some((live, due, catalog))) = self.inspect_archive().await else { return findings };
         if live.system != system {
             return findings;
         }
-        // A standby or a stopped server may be behind the service's own timelines.
+        // Only a primary can classify timelines. A standby or a stopped server may not know the
+        // service's newest ones.
         if self.is_primary().await.is_ok_and(|is_primary| is_primary)
             && let Ok(abandoned) = self.abandoned_timelines(&live, &catalog)
         {
@@ -279,7 +291,7 @@ impl Postgres {
         findings
     }
 
-    /// The timelines of the data that cutovers have kept.
+    /// Returns the timelines of the old data directories that restores and upgrades have retained.
     fn abandoned_timelines(
         &self,
         live: &LiveCluster,
@@ -288,7 +300,7 @@ impl Postgres {
         let mut abandoned = BTreeSet::new();
         for dir in owned::recorded_dirs(&self.options, owned::PRE_CUTOVER_INFIX)? {
             let line = timeline_history::read_history(&dir, pg_wal::newest_timeline(&dir, 1)?)?;
-            // The data from before an upgrade has the same numbers for other timelines.
+            // Data from before an upgrade uses the same numbers for different timelines.
             let others = catalog.reused_timelines(live.system, &line);
             let numbers = line.ancestors.iter().map(|it| it.timeline).chain([line.timeline]);
             abandoned.extend(numbers.filter(|it| !others.contains_key(it)));
@@ -296,7 +308,8 @@ impl Postgres {
         Ok(abandoned)
     }
 
-    /// The statements that give a restored copy the findings of the present data. `None`: none are known.
+    /// Builds the SQL that copies the current findings into a restored cluster. Returns `None` if
+    /// there are no findings.
     pub(in crate::postgres) async fn findings_sql_for_restore(&self) -> Option<String> {
         let service = &self.archive().ok()?.service;
         let system = LiveCluster::read(&self.options, self.programs()).await.ok()??.system;
@@ -304,8 +317,9 @@ impl Postgres {
         (!findings.is_empty()).then(|| upsert_findings_sql(service, system, &findings))
     }
 
-    /// Keeps a restore from replaying WAL that is known as another server's. An operator can choose a foreign
-    /// timeline, but not a conflict, because its number is also that of the service's own history.
+    /// Prevents a restore from replaying WAL that another server is known to have written. An
+    /// operator may choose a foreign timeline (`is_chosen`), but never conflicting segments,
+    /// because these share their timeline number with the service's own history.
     pub(in crate::postgres) async fn reject_foreign_wal(
         &self,
         route: &mut RestoreRoute,
@@ -316,7 +330,7 @@ impl Postgres {
         if is_chosen { Ok(()) } else { foreign::reject_foreign_timelines(route, &findings) }
     }
 
-    /// Records what the list of the archive reveals, and returns all findings.
+    /// Records the new findings that the archive listing reveals, and returns all findings.
     pub(super) async fn update_findings(
         &self,
         live: &LiveCluster,
@@ -326,7 +340,8 @@ impl Postgres {
         let abandoned = self.abandoned_timelines(live, catalog)?;
         let found = catalog.new_findings(live, &findings, &abandoned);
         match self.record_findings(live.system, &found).await {
-            // The next survey tries again, and the archive itself is in order.
+            // The archive contains nothing foreign, so this failure is harmless. The next scan
+            // tries again.
             Err(error) if found.values().all(|it| it.kind == TimelineWriter::Own) => {
                 tracing::warn!(
                     %error,
@@ -340,8 +355,9 @@ impl Postgres {
         Ok(findings)
     }
 
-    /// On a primary: records the later timelines of the kept data as the service's own, before that data is
-    /// removed. After `database back` nothing else proves that, and no survey may have run yet.
+    /// Records the later timelines of retained data directories as the service's own, before those
+    /// directories are removed. After `database back` they are the only evidence of this, and no
+    /// archive scan may have run yet. Does nothing on a standby.
     pub(in crate::postgres) async fn record_kept_timelines(&self) -> Result<(), DiskError> {
         let (options, programs) = (&self.options, self.programs());
         if options.archive.is_none() || options.data_dir.join("standby.signal").exists() {
@@ -374,7 +390,7 @@ impl Postgres {
         self.record_findings(live.system, &findings).await
     }
 
-    /// Fetches a file of the archive into a directory of its own, and returns its content.
+    /// Fetches an archived file into a temporary directory, and returns its content.
     async fn fetch_bytes(&self, name: &str) -> Result<Vec<u8>, DiskError> {
         let (options, programs) = (&self.options, self.programs());
         let dir = options.state_dir.join(format!("fetched-{:08x}", rand::random::<u32>()));
@@ -384,7 +400,7 @@ impl Postgres {
         read_bytes(&dir.join(name))
     }
 
-    /// Whether the archive has other content than this host under the name of a segment.
+    /// Returns true if the archived segment `name` differs from this host's segment of that name.
     pub(super) async fn is_archived_differently(&self, name: &str) -> Result<bool, DiskError> {
         let archived = self.fetch_bytes(name).await?;
         Ok(segments_differ(
@@ -393,9 +409,11 @@ impl Postgres {
         ))
     }
 
-    /// Compares the last archived segments of the previous timeline with this host's, and records a conflict.
+    /// Compares the last archived segments of the previous timeline with this host's, and records
+    /// any conflict.
     ///
-    /// A copy of a volume starts without a new timeline, so only the content of its segments betrays it.
+    /// A server started from a copy of a volume does not begin a new timeline, so only the content
+    /// of its segments reveals it.
     pub(super) async fn compare_previous_timeline(
         &self,
         live: &LiveCluster,
@@ -429,13 +447,15 @@ impl Postgres {
         self.record_findings(live.system, &[(parent.timeline, finding)].into()).await
     }
 
-    /// Whether the archive has one of the timelines that the next promotion is likely to take. This is much
-    /// faster than a list of the archive. A failure of the backup program looks like a missing file.
+    /// Returns true if the archive already has one of the timelines that the next promotion is
+    /// likely to use. This is much faster than listing the archive. A failure of the backup program
+    /// is treated as a missing file.
     pub async fn has_next_timeline(&self) -> bool {
         let Ok(Some(live)) = LiveCluster::read(&self.options, self.programs()).await else {
             return false;
         };
-        // The grant after a restore sets one number aside without using it.
+        // Check two timelines, because the first promotion after a restore reserves one number
+        // without using it.
         let [next, after] =
             [1, 2].map(|step| timeline_history::file_name(live.timeline.saturating_add(step)));
         let (next, after) = tokio::join!(self.fetch_bytes(&next), self.fetch_bytes(&after));
@@ -443,7 +463,7 @@ impl Postgres {
     }
 }
 
-/// A directory that is removed also when its task is cancelled.
+/// A temporary directory that is removed on drop, even if its task is cancelled.
 struct ScratchDir<'p>(&'p Path);
 
 impl Drop for ScratchDir<'_> {

@@ -1,7 +1,8 @@
-//! WAL in the service's archive that another server has written (R11).
+//! Classifies WAL that another server has written into the service's archive, for the single
+//! archive writer rule (R11).
 //!
-//! A restored copy shares the service's system identifier and its `archive_command`. It leaves one of two
-//! traces:
+//! A restored copy shares the service's system identifier and its `archive_command`. It leaves one
+//! of two traces:
 //!
 //! ```text
 //! a foreign timeline                      a conflict: its files have the names that ours need
@@ -9,13 +10,15 @@
 //!         └── 2  copy                             └── 2  copy
 //! ```
 //!
-//! A timeline above the primary's own is foreign, unless the service has returned from it with `database
-//! back`. After the next promotion it looks like any abandoned timeline. So the primary records it in the
-//! data, where each later primary finds it. A conflicting file must never count as the service's WAL.
+//! A timeline above the primary's is foreign, unless the service returned from it with
+//! `database back`. After the next promotion it would look like any abandoned timeline, so the
+//! primary records it in the database for all later primaries. A conflicting file is never treated
+//! as the service's WAL.
 //!
-//! A copy can also take a lower number that the service has left unused. The service itself begins its
-//! timelines in rising order, so the primary records its own timelines too. A lower one that appears after
-//! them is foreign. One that was there before may be left from a failover or a restore, and is not reported.
+//! A copy can also take a lower number that the service left unused. The service begins its
+//! timelines in increasing order, so the primary records its own timelines too, and a lower one
+//! that appears afterwards is foreign. A lower one that existed before may be left from a failover
+//! or a restore, and is not reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,10 +29,11 @@ use super::catalog::{ArchiveCatalog, LiveCluster};
 use super::route::RestoreRoute;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// By timeline: the first segment from which the archive's files are not those of the service.
+/// For each timeline, the first segment number from which the archived files are not the service's
+/// own.
 pub(super) type WalConflicts = BTreeMap<u32, u64>;
 
-/// What the service knows about a timeline of its archive.
+/// Records who wrote a timeline in the archive, and where any conflict on it begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TimelineFinding {
     /// The first conflicting segment, if the service's own history has the same timeline number.
@@ -37,20 +41,21 @@ pub(super) struct TimelineFinding {
     pub kind: TimelineWriter,
 }
 
-/// Who has written a timeline, or its conflicting segments.
+/// The writer of a timeline, or of its conflicting segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TimelineWriter {
-    /// Another server.
+    /// Another server wrote the WAL.
     #[default]
     Foreign,
-    /// Another server. An operator has acknowledged that, which ends only the report.
+    /// Another server wrote the WAL, and an operator has acknowledged this. It is no longer
+    /// reported, but is still foreign.
     Acknowledged,
-    /// The service, as far as it can tell.
+    /// The service itself wrote the WAL, as far as it can tell.
     Own,
 }
 
 impl TimelineWriter {
-    /// Its stored form.
+    /// Returns the string that is stored in the database.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Foreign => "foreign",
@@ -59,7 +64,8 @@ impl TimelineWriter {
         }
     }
 
-    /// A word of a later release is reported.
+    /// Parses the stored string. An unknown value from a later release is treated as foreign, so
+    /// that it is reported.
     pub fn from_stored(word: &str) -> Self {
         [Self::Acknowledged, Self::Own]
             .into_iter()
@@ -68,10 +74,11 @@ impl TimelineWriter {
     }
 }
 
-/// By timeline.
+/// Findings keyed by timeline.
 pub(super) type TimelineFindings = BTreeMap<u32, TimelineFinding>;
 
-/// The conflicts among the findings. An acknowledgement does not make the files usable.
+/// Returns the conflicts among the findings. Acknowledged conflicts are included, because their
+/// files remain unusable.
 pub(super) fn conflicts(findings: &TimelineFindings) -> WalConflicts {
     findings.iter().filter_map(|(timeline, it)| Some((*timeline, it.conflict_from?))).collect()
 }
@@ -83,7 +90,8 @@ pub(super) fn acknowledge(findings: &mut TimelineFindings) {
     }
 }
 
-/// Adds that the archive has other content from the segment `first` on. Returns whether that is new.
+/// Records that the archive has different content from segment `first` onward. Returns true if that
+/// was not known yet.
 pub(super) fn add_conflict(findings: &mut TimelineFindings, timeline: u32, first: u64) -> bool {
     let known = findings.get(&timeline).and_then(|it| it.conflict_from);
     let is_new = known.is_none_or(|known| first < known);
@@ -96,30 +104,32 @@ pub(super) fn add_conflict(findings: &mut TimelineFindings, timeline: u32, first
     is_new
 }
 
-/// Whether the segment of this name is among the conflicts.
+/// Returns true if the WAL segment `name` lies within a conflict.
 pub(super) fn is_conflict(conflicts: &WalConflicts, name: &str, segment_bytes: u64) -> bool {
     let first = timeline_of(name).and_then(|timeline| conflicts.get(&timeline));
     first.zip(segment_of(name, segment_bytes)).is_some_and(|(first, number)| number >= *first)
 }
 
 impl ArchiveCatalog {
-    /// The timelines of a system that have a segment or a history file.
+    /// Returns the timelines of a system that have an archived segment or history file.
     pub(super) fn timeline_numbers(&self, system: u64) -> BTreeSet<u32> {
         let segments = self.segments.keys().filter(|(of, _)| *of == system);
         let histories = self.histories.iter();
-        // A file without ancestors only reserves its number.
+        // A history file without ancestors only reserves its timeline number.
         let begun = histories.filter(|((of, _), line)| *of == system && !line.ancestors.is_empty());
         let of_segments = segments.filter_map(|(_, name)| timeline_of(name));
         of_segments.chain(begun.map(|(_, line)| line.timeline)).collect()
     }
 
-    /// The timeline that the next promotion must exceed (D9).
+    /// Returns the highest archived timeline, which the next promotion must exceed under the unique
+    /// timeline rule (D9).
     pub(super) fn highest_timeline(&self, live: &LiveCluster) -> Option<u32> {
         let limit = live.timeline.saturating_add(MAX_SKIPPED_TIMELINES);
         self.timeline_numbers(live.system).range(..=limit).next_back().copied()
     }
 
-    /// The timelines of `line` that begin at another position in the archive's history file of that number.
+    /// Returns the timelines of `line` whose archived history file shows a different switch point,
+    /// which means that another server used the same number.
     pub(super) fn reused_timelines(&self, system: u64, line: &TimelineHistory) -> WalConflicts {
         let children = line.ancestors.iter().skip(1).map(|it| it.timeline).chain([line.timeline]);
         let differs = |(timeline, fork): &(u32, _)| {
@@ -129,7 +139,7 @@ impl ArchiveCatalog {
         children.zip(&line.ancestors).filter(differs).map(|(timeline, _)| (timeline, 0)).collect()
     }
 
-    /// The archive without the conflicting segments, and without the backups that need them.
+    /// Returns this listing without the conflicting segments and the backups that need them.
     pub(super) fn without_conflicts(
         mut self,
         system: u64,
@@ -146,14 +156,16 @@ impl ArchiveCatalog {
         self
     }
 
-    /// The archive without the files that another server has stored under a timeline number of `line`.
+    /// Returns this listing without the files that another server has stored under a timeline
+    /// number of `line`.
     pub fn without_reused_timelines(self, system: u64, line: &TimelineHistory) -> Self {
         let reused = self.reused_timelines(system, line);
         // These conflicts cover whole timelines, so the size of a segment does not matter.
         self.without_conflicts(system, &reused, 16 << 20)
     }
 
-    /// The findings that `known` lacks. `abandoned` has the timelines of the data that cutovers have kept.
+    /// Returns the findings that are not yet in `known`. `abandoned` contains the timelines of the
+    /// old data directories that restores and upgrades have retained.
     pub(super) fn new_findings(
         &self,
         live: &LiveCluster,
@@ -161,7 +173,8 @@ impl ArchiveCatalog {
         abandoned: &BTreeSet<u32>,
     ) -> TimelineFindings {
         let line = live.timeline_history();
-        // When this timeline was recorded, the archive had the service's lower ones already.
+        // When the newest own timeline was recorded, all of the service's lower timelines were
+        // already in the archive.
         let newest_own =
             known.range(..=live.timeline).rev().find(|(_, it)| it.kind == TimelineWriter::Own);
         let may_be_own = newest_own.map_or(0, |(timeline, _)| *timeline)..=live.timeline;
@@ -172,7 +185,8 @@ impl ArchiveCatalog {
             let kind = if is_own { TimelineWriter::Own } else { TimelineWriter::Foreign };
             (timeline, TimelineFinding { conflict_from: None, kind })
         });
-        // A partial list may lack some of the service's own timelines, which would seem to appear later.
+        // Record own timelines only from a complete listing. Otherwise those that were left out
+        // would appear later and look foreign.
         let listed =
             listed.filter(|(_, it)| it.kind != TimelineWriter::Own || self.unreadable.is_empty());
         let reused = self.reused_timelines(live.system, &line).into_iter();
@@ -189,7 +203,8 @@ impl ArchiveCatalog {
         listed.chain(reused).filter(is_new).collect()
     }
 
-    /// The detail of the condition `archive_foreign`; `None`: there is nothing to report.
+    /// Returns the message for the condition `archive_foreign`, or `None` if there is nothing to
+    /// report.
     pub(super) fn describe_findings(
         &self,
         live: &LiveCluster,
@@ -219,8 +234,9 @@ impl ArchiveCatalog {
         })
     }
 
-    /// Keeps the route from replaying another server's WAL under the names of its own history. `own` is the
-    /// instance's data, unless an operator has chosen the history.
+    /// Prevents the restore from replaying WAL that another server stored under timeline numbers of
+    /// the restored history. `own` is this instance's cluster, or `None` if an operator chose the
+    /// history.
     pub(super) fn reject_reused_timelines(
         &self,
         route: &mut RestoreRoute,
@@ -236,7 +252,7 @@ impl ArchiveCatalog {
     }
 }
 
-/// Keeps the route from replaying a conflicting segment.
+/// Prevents the restore from replaying a conflicting segment.
 pub(super) fn reject_conflicts(
     route: &mut RestoreRoute,
     conflicts: &WalConflicts,
@@ -249,7 +265,7 @@ pub(super) fn reject_conflicts(
     })
 }
 
-/// Keeps the route from following a timeline that another server has begun.
+/// Prevents the restore from following a timeline that another server began.
 pub(super) fn reject_foreign_timelines(
     route: &mut RestoreRoute,
     findings: &TimelineFindings,
@@ -258,7 +274,8 @@ pub(super) fn reject_foreign_timelines(
         .iter()
         .filter(|(_, it)| it.conflict_from.is_none() && it.kind != TimelineWriter::Own);
     let others: WalConflicts = others.map(|(timeline, _)| (*timeline, 0)).collect();
-    // A foreign ancestor of the service's own timeline is one that an operator has chosen for a restore.
+    // Only the final timeline is checked. A foreign ancestor of the service's own timeline was
+    // chosen by an operator in an earlier restore.
     let timeline = route.line.timeline;
     if !others.contains_key(&timeline) {
         return Ok(());
@@ -271,9 +288,9 @@ pub(super) fn reject_foreign_timelines(
     })
 }
 
-/// Ends the route before its first segment that is among `foreign`, and fails if the target is known to need
-/// that segment. Only the replay finds out whether it needs a later segment than the route has estimated, so
-/// the route keeps the refusal.
+/// Truncates the restore route before its first segment in `foreign`, and fails if the target is
+/// known to need that segment. Replay may need more WAL than was estimated, so the route also
+/// stores the error message for that case.
 fn truncate_before_foreign(
     route: &mut RestoreRoute,
     foreign: &WalConflicts,

@@ -1,4 +1,5 @@
-//! Archives into which a second server has written (R11).
+//! Tests the single archive writer rule (R11) with WAL archives to which a second server has
+//! written.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! Which history of an archive a restore follows (R7).
+//! Chooses the timeline history that a restore follows, for the exact recovery target rule (R7).
 //!
-//! Failovers, restores, upgrades and `database back` leave several histories in one archive. Only the times
-//! of the commits in the WAL tell which of them the service had at a moment. An agent commits on its primary
-//! every few seconds, so the history with the last commit before the moment is the one. Where the commits do
-//! not decide, an operator does.
+//! Failovers, restores, upgrades and `database back` leave several histories in one archive. Only
+//! the commit timestamps in the WAL show which of them the service was on at a given time. The
+//! agent commits on its primary every few seconds, so the right history is the one with the last
+//! commit before the target time. If the commits are ambiguous, an operator must choose.
 
 use async_trait::async_trait;
 use regent_core::calendar::format_utc;
@@ -14,22 +14,26 @@ use super::backup::ArchivedBackup;
 use crate::postgres::times;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// The end of a backup is rounded to seconds, and follows the last commit in it.
+/// Tolerance for a backup's end time, which is rounded to seconds and is later than the last commit
+/// in the backup.
 pub(super) const BACKUP_SLACK_MS: u64 = 60_000;
 
-/// The staged copy of a restore commits no more often than this between the stop of the service and its own.
+/// Maximum number of commits that a restore's staged copy makes between the service's shutdown and
+/// its own.
 const HANDOVER_COMMITS: usize = 3;
-/// The service commits every few seconds until it stops. So its last commit can precede those that set up
-/// the staged copy, but by no more than this.
+/// Maximum time by which the service's last commit can precede the commits that set up a restore's
+/// staged copy. The gap is short because the service commits every few seconds until it stops.
 const HANDOVER_SETUP_MS: u64 = 10_000;
-/// The staged copy writes at most this many segments before it stops. Each standby's clone ends two of them.
+/// Maximum number of WAL segments that a restore's staged copy writes before it stops. Cloning each
+/// standby ends two segments.
 const HANDOVER_SEGMENTS: usize = 64;
 
-/// A primary that is cut off can write commits until its lease ends, although a standby has been promoted.
-/// A server that commits for longer than this after a promotion was not replaced by it.
+/// A partitioned primary can keep writing commits until its lease expires, even after a standby was
+/// promoted. A server that commits for longer than this after a promotion was not replaced by that
+/// promotion.
 const REPLACED_WITHIN_MS: u64 = 600_000;
-/// A server has stopped if another one has archived commits for this much longer. The margin allows for an
-/// `archive_timeout` of five minutes.
+/// A server is considered stopped if another server's archived commits continue for this much
+/// longer. The margin allows for an `archive_timeout` of five minutes.
 const STOPPED_FOR_MS: u64 = 360_000;
 
 /// A timeline with its ancestors.
@@ -38,39 +42,42 @@ pub(in crate::postgres) struct TimelineBranch {
     pub system: u64,
     pub line: TimelineHistory,
     pub segment_bytes: u64,
-    /// Its major version, if a backup or the instance tells.
+    /// PostgreSQL major version, if a backup or the local instance reveals it.
     pub version: Option<u32>,
-    /// The segments of the line that the archive or the instance has, in order.
+    /// Numbers of the segments on this history that the archive or the local instance has, in
+    /// ascending order.
     pub segment_numbers: Vec<u64>,
-    /// The last archived segment of the timeline itself.
+    /// Number of the last archived segment on the timeline itself, not counting its ancestors.
     pub last_own_segment: Option<u64>,
-    /// The instance's own data is on this timeline.
+    /// True if the local instance's data is on this timeline.
     pub is_live: bool,
-    /// When the newest segment of its system was archived, if the times of the files can be trusted.
+    /// Time at which the newest segment of this system was archived, or `None` if the file times
+    /// cannot be trusted.
     pub last_archived_at: Option<WallMs>,
 }
 
-/// An instant as RFC 3339 with microseconds. Its text sorts as its time does.
+/// A timestamp in RFC 3339 format with microseconds. The text sorts in chronological order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WalTimestamp(pub String);
 
-/// A record of the WAL that tells when a server ran.
+/// A WAL record that shows when a server was running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WalEvent {
-    /// A transaction ended.
+    /// A transaction committed or aborted.
     Commit(WalTimestamp),
     /// The server stopped, or ended its recovery.
     Stop,
-    /// Follows a [`Mark::Stop`]: a standby was promoted to this timeline. A restore writes no such mark.
+    /// A standby was promoted to this timeline. This follows a [`WalEvent::Stop`]. A restore writes
+    /// no such record.
     Promotion(u32, WalTimestamp),
-    /// Records cannot be read here.
+    /// The WAL cannot be read at this point.
     Hole,
 }
 
-/// Reads segments.
+/// Reads the commits, shutdowns and promotions in WAL segments.
 #[async_trait]
 pub(super) trait WalEventReader: Send {
-    /// The marks of one segment of a branch.
+    /// Returns the events in segment `number` of a branch.
     async fn read_events(
         &mut self,
         branch: &TimelineBranch,
@@ -78,20 +85,21 @@ pub(super) trait WalEventReader: Send {
     ) -> Result<Vec<WalEvent>, String>;
 }
 
-/// A history around a moment.
+/// The WAL activity of one timeline history around a target time.
 #[derive(Clone, Debug, Default)]
 struct BranchActivity {
-    /// The last commit up to the moment, and the first one after it.
+    /// Time of the last commit at or before the target time. `after` is the first later commit.
     before: Option<WalTimestamp>,
     after: Option<WalTimestamp>,
-    /// Between these two.
+    /// True if the server stopped between the commits `before` and `after`.
     has_stop: bool,
     has_hole: bool,
-    /// The server of `before` started and stopped within one segment of the commits around the moment.
-    /// So it may be the staged copy of a restore, which commits a few times while the service is still on
-    /// its former history.
+    /// True if the server that committed `before` started and stopped within one segment of the
+    /// commits around the target time. It may then be a restore's staged copy, which commits a few
+    /// times while the service is still on its former history.
     is_brief: bool,
-    /// The marks that follow `after` in its segment, and the place of the next segment in `numbers`.
+    /// The events that follow `after` in its segment, and the index of the next segment in
+    /// `numbers`.
     remaining: (Vec<WalEvent>, usize),
 }
 
@@ -102,7 +110,8 @@ impl From<WallMs> for WalTimestamp {
 }
 
 impl BranchActivity {
-    /// Whether one server committed before the moment and after it.
+    /// Returns true if one server committed both before and after the target time, without a stop
+    /// or unreadable WAL in between.
     fn was_running(&self) -> bool {
         self.before.is_some() && self.after.is_some() && !self.has_stop && !self.has_hole
     }
@@ -113,17 +122,19 @@ impl TimelineBranch {
         self.last_own_segment.is_some() || self.is_live
     }
 
-    /// `initdb` puts its time into the upper half of a system identifier.
+    /// Returns the cluster's creation time, which `initdb` stores in the upper half of the system
+    /// identifier.
     fn created_at(&self) -> WallMs {
         WallMs((self.system >> 32) * 1_000)
     }
 
-    /// The later of two branches has the higher rank.
+    /// Returns a sort key that is higher for the later of two branches.
     fn rank(&self) -> (u64, u32) {
         (self.system, self.line.timeline)
     }
 
-    /// Whether another branch has all of this one, or this one is older than the archive's oldest WAL.
+    /// Returns true if another branch contains all of this one, or if this one is older than the
+    /// archive's oldest WAL.
     fn is_outdated(&self, all: &[Self]) -> bool {
         let mut same = all.iter().filter(|it| it.system == self.system && it.has_wal());
         let continues = |other: &Self| {
@@ -135,9 +146,10 @@ impl TimelineBranch {
         !self.is_live && (self.segment_numbers.is_empty() && !self.has_wal() || same.any(continues))
     }
 
-    /// Whether the service has left this branch's system for that of `winner`. It judges a system whose WAL
-    /// cannot be read, as on a host with one version of PostgreSQL. The order of the systems proves nothing,
-    /// because `database back` returns to the older one. But the agent then takes a backup.
+    /// Returns true if the service has moved from this branch's system to that of `winner`. This is
+    /// used when the branch's WAL cannot be read, for example because its PostgreSQL version is not
+    /// installed. It compares backups, because `database back` returns to the older system and the
+    /// agent then takes a backup.
     fn was_left_for(&self, winner: &Self, backups: &[ArchivedBackup]) -> bool {
         let newest = |of: &Self| {
             backups.iter().filter(|it| it.system == of.system).map(|it| it.finished_at).max()
@@ -150,14 +162,14 @@ impl TimelineBranch {
         is_older && times.is_none_or(|(own, theirs)| own <= theirs)
     }
 
-    /// Its name for `--timeline`.
+    /// Returns the value that selects this branch with `--timeline`.
     fn name(&self, all: &[Self]) -> ArchiveHistory {
         let system = all.iter().any(|it| it.system != self.system).then_some(self.system);
         ArchiveHistory { system, timeline: self.line.timeline }
     }
 
-    /// Finds the segment with the last commit up to `to`, and reads on from there. Most branches end before
-    /// the moment, so the search begins at the end.
+    /// Searches for the segment with the last commit at or before `to`, and reads forward from
+    /// there. Most branches end before the target time, so the search begins at the last segment.
     async fn activity(
         &self,
         to: Option<&WalTimestamp>,
@@ -217,8 +229,8 @@ impl TimelineBranch {
         Ok(seen)
     }
 
-    /// Whether the server stopped soon after `moment`, and then started again. The staged copy of a restore
-    /// does that when it replaces the service, whereas a second service keeps running.
+    /// Returns true if the server stopped soon after `moment` and then started again. A restore's
+    /// staged copy does that when it replaces the service, whereas a second service keeps running.
     async fn restarts_after(
         &self,
         moment: &WalTimestamp,
@@ -245,17 +257,19 @@ impl TimelineBranch {
         }
     }
 
-    /// Whether this branch was running when `rival` made its last commit before the moment, so that either of
-    /// them may be a copy that archives under the service's name.
+    /// Returns true if this branch was running when `rival` made its last commit before the target
+    /// time. Either of them may then be a copy that archives under the service's name.
     async fn overlaps(
         &self,
         (rival, theirs): (&Self, &BranchActivity),
         is_to_end: bool,
         reader: &mut dyn WalEventReader,
     ) -> bool {
-        // A later history that ended while this one ran may be the service's, on a slow clock.
+        // A later history that ended while this one was running may be the service's own, on a host
+        // with a slow clock.
         let is_later_end = is_to_end && rival.rank() > self.rank();
-        // The instance's own history needs no proof. The copy of an upgrade always runs beside the service.
+        // The local instance's history is trusted. So is another system's, because an upgrade's
+        // copy always runs alongside the service.
         let may_be_foreign = !self.is_live
             && rival.system == self.system
             && (rival.rank() < self.rank() || theirs.after.is_none());
@@ -267,14 +281,16 @@ impl TimelineBranch {
             return false;
         }
         let is_staged = match is_later_end {
-            // The staged copy of a restore to before an upgrade always runs beside a later system.
+            // When a restore goes back to before an upgrade, its staged copy always runs alongside
+            // a later system.
             true => then.is_brief && rival.system != self.system,
             false => self.restarts_after(last, then.remaining, reader).await,
         };
         !is_staged && !self.has_replaced(rival, reader).await
     }
 
-    /// Whether this branch left the history of `rival` by a failover, and `rival` stopped soon afterwards.
+    /// Returns true if this branch forked from `rival` in a failover, and `rival` stopped soon
+    /// afterwards.
     async fn has_replaced(&self, rival: &Self, reader: &mut dyn WalEventReader) -> bool {
         if rival.is_live || rival.system != self.system || rival.rank() > self.rank() {
             return false;
@@ -309,8 +325,9 @@ impl TimelineBranch {
         times::from_rfc_3339(&self.activity(None, reader).await.ok()?.before?.0)
     }
 
-    /// Whether a server may have started or stopped in the segment at this place of `numbers`. A restore may
-    /// not need that segment, so damage there is only a doubt.
+    /// Returns true if a server may have started or stopped in the segment at index `at` of
+    /// `numbers`. An unreadable segment gives true instead of an error, because the restore may not
+    /// need it.
     async fn may_stop_in(&self, at: usize, reader: &mut dyn WalEventReader) -> bool {
         let Some(number) = self.segment_numbers.get(at) else { return false };
         let marks = reader.read_events(self, *number).await;
@@ -318,7 +335,7 @@ impl TimelineBranch {
     }
 }
 
-/// The branch that an operator has named.
+/// Returns the branch that an operator selected with `--timeline`.
 pub(super) fn find_requested_branch(
     all: &[TimelineBranch],
     requested: ArchiveHistory,
@@ -343,10 +360,12 @@ pub(super) fn find_requested_branch(
 
 type InspectedBranch<'b> = (&'b TimelineBranch, Result<BranchActivity, String>);
 
-/// The branch that the service had at `to`, or had last. With it comes the reason, if there was a choice.
+/// Chooses the branch that the service was on at time `to`, or its last branch if `to` is `None`.
+/// If there were several candidates, also returns the reason for the choice.
 ///
 /// # Errors
-/// A question to the operator, and one line for each history.
+/// If the choice is ambiguous, returns a message that tells the operator to choose, followed by one
+/// line per history.
 pub(super) async fn choose_branch<'b>(
     all: &'b [TimelineBranch],
     backups: &[ArchivedBackup],
@@ -421,7 +440,8 @@ pub(super) async fn choose_branch<'b>(
     ))
 }
 
-/// Fails if a rival may have had the moment, although the winner has the last commit before it.
+/// Fails if the service may have been on the rival history at the target time, although the winner
+/// has the last commit before that time.
 fn check_unambiguous(winner: &BranchActivity, rival: &BranchActivity) -> Result<(), &'static str> {
     if rival.was_running() {
         Err("two timelines were active at the target time")

@@ -1,4 +1,5 @@
-//! What the primary does for its archive: it prepares it, finds and closes gaps, and takes backups.
+//! Maintains the archive from the primary: prepares it, finds and fills gaps in the WAL, and takes
+//! base backups.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -24,23 +25,26 @@ use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A command that hangs counts no failure. An archiver that saves nothing for so long is stuck.
+/// The archiver is considered stuck if it stores nothing for this long. A hanging `archive_command`
+/// is not counted as a failure by PostgreSQL.
 const ARCHIVER_STUCK_AFTER: &str = "2 min";
-/// In the state directory: it changes with each backup, so that the agent looks at the archive again.
+/// File in the state directory that changes with each backup, so that the agent scans the archive
+/// again.
 const BACKUP_TOKEN_FILE: &str = "backed-up";
-/// In a data directory: the archiver's state of each WAL file.
+/// Path of the archiver's status files, relative to the data directory.
 const ARCHIVE_STATUS_DIR: &str = "pg_wal/archive_status";
 
 /// The backups of an archive.
 #[derive(Clone, Debug, Default)]
 pub struct BackupListing {
-    /// Oldest first, each with whether it leads to the present data without a gap.
+    /// The backups, oldest first. The flag is true if WAL replay from that backup reaches the
+    /// current data without a gap.
     pub backups: Vec<(ArchivedBackup, bool)>,
     /// The parts of the archive that cannot be read, and other warnings of the backup program.
     pub warnings: Vec<String>,
 }
 
-/// Whether a file of this data waits for the archiver.
+/// Returns true if a WAL file in this data directory is waiting to be archived.
 fn has_unarchived_wal(data_dir: &Path) -> Result<bool, DiskError> {
     Ok(durable::list_dir(&data_dir.join(ARCHIVE_STATUS_DIR))?
         .iter()
@@ -58,10 +62,11 @@ impl Postgres {
         self.options.archive.as_ref().ok_or_else(missing)
     }
 
-    /// Makes the archive ready for this primary, and returns how many segments of former primaries it lacked.
+    /// Prepares the archive for this primary, and returns the number of missing files from former
+    /// primaries that it archived.
     ///
-    /// A standby marks each segment as archived, also one that its primary had no time to archive. Without
-    /// that segment no backup from before the failover reaches beyond it.
+    /// A standby marks every segment as archived, even one that its primary had no time to archive.
+    /// Without that segment, no backup from before the failover could be recovered past it.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -80,16 +85,17 @@ impl Postgres {
         self.archive_missing_files(&live, due, (&catalog, &conflicts)).await
     }
 
-    /// Archives the WAL that is only in the data that a restore has replaced, because the stop of a restore
-    /// does not wait for a slow archive. Returns the number of segments.
+    /// Archives the WAL that exists only in data directories replaced by a restore, and returns the
+    /// number of segments. Such WAL can remain because a restore stops the server without waiting
+    /// for a slow archive.
     ///
     /// # Errors
-    /// When the backup program fails, or the kept data cannot be read.
+    /// When the backup program fails, or a retained data directory cannot be read.
     pub async fn archive_kept(&self) -> Result<usize, DiskError> {
         let mut count = 0;
         for dir in owned::recorded_dirs(&self.options, owned::PRE_CUTOVER_INFIX)? {
             match self.archive_retained_wal_in(&dir).await {
-                // `regent database discard` has removed it.
+                // `regent database discard` has removed the directory in the meantime.
                 Err(_) if !dir.join(ARCHIVE_STATUS_DIR).exists() => {}
                 added => count += added?,
             }
@@ -99,7 +105,7 @@ impl Postgres {
 
     async fn archive_retained_wal_in(&self, dir: &Path) -> Result<usize, DiskError> {
         let programs = self.programs();
-        // A backup program takes no WAL of the version before an upgrade.
+        // Backup programs reject WAL of the major version from before an upgrade.
         if !has_unarchived_wal(dir)? || pg_control::data_version(dir)? != Some(programs.version) {
             return Ok(0);
         }
@@ -108,7 +114,8 @@ impl Postgres {
             return Ok(0);
         }
         self.ensure_own_archive().await?;
-        // The backup program would refuse forever what another server has archived first.
+        // Skip segments that another server archived first, because the backup program would reject
+        // them forever.
         let conflicts = foreign::conflicts(&self.known_findings(own.system_identifier).await);
         let size = own.segment_bytes;
         let is_selected = |name: &str| {
@@ -117,7 +124,8 @@ impl Postgres {
         self.archive_ready_files(dir, is_selected).await
     }
 
-    /// Archives the wanted files that the archiver of a stopped server has left, and returns their number.
+    /// Archives the selected files that a stopped server left with a `.ready` status, and returns
+    /// their number.
     async fn archive_ready_files(
         &self,
         data_dir: &Path,
@@ -136,7 +144,8 @@ impl Postgres {
         Ok(names.len())
     }
 
-    /// Runs the verb `prepare`, if the archive is the service's own.
+    /// Runs the backup program's `prepare` command, after checking that the archive is the
+    /// service's own.
     async fn prepare(&self) -> Result<(), DiskError> {
         self.ensure_own_archive().await?;
         let verb = ["prepare".as_ref()];
@@ -147,7 +156,7 @@ impl Postgres {
     pub(in crate::postgres) async fn ensure_own_archive(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         let known = self.archived_systems().await.map_err(sql_to_disk_error)?;
-        // An archive that is not prepared yet may not be listed.
+        // Listing may fail for an archive that has not been prepared yet.
         let listed = match archive.list(options, programs).await {
             Err(error) if !known.is_empty() => return Err(error),
             listed => listed.unwrap_or_default().systems(),
@@ -161,7 +170,8 @@ impl Postgres {
         self.options.data_dir.join(ARCHIVE_STATUS_DIR)
     }
 
-    /// The instance's data, the first segment that its archiver has not come to, and then the archive's list.
+    /// Returns the local cluster's state, the first segment that its archiver has not processed,
+    /// and the archive listing, which is read last. Returns `None` if there is no readable cluster.
     pub(super) async fn inspect_archive(
         &self,
     ) -> Result<Option<(LiveCluster, u64, ArchiveCatalog)>, DiskError> {
@@ -169,7 +179,8 @@ impl Postgres {
         let Some(live) = LiveCluster::read(options, programs).await? else { return Ok(None) };
         let (line, size) = (live.timeline_history(), live.segment_bytes);
         let is_standby = options.data_dir.join("standby.signal").exists();
-        // A standby marks each segment as done. The archiver of a primary works in order.
+        // Status files are only meaningful on a primary, whose archiver works in order. A standby
+        // marks every segment as done.
         let states = if is_standby { Vec::new() } else { durable::list_dir(&self.status_dir())? };
         let numbers = |state: &'static str| {
             let names = states.iter().filter_map(move |name| name.strip_suffix(state));
@@ -184,8 +195,9 @@ impl Postgres {
         Ok(Some((live, due, catalog)))
     }
 
-    /// Archives the history of the present timeline and the segments before `due`, if the archive lacks them
-    /// and this host still has them. Returns their number. It adds nothing behind another server's WAL.
+    /// Archives the current timeline's history file and the segments before `due`, if the archive
+    /// lacks them and this host still has them. Returns the number of files. Segments within a
+    /// conflict with another server's WAL are skipped.
     async fn archive_missing_files(
         &self,
         live: &LiveCluster,
@@ -193,7 +205,8 @@ impl Postgres {
         (catalog, conflicts): (&ArchiveCatalog, &WalConflicts),
     ) -> Result<usize, DiskError> {
         let (line, size, mut count) = (live.timeline_history(), live.segment_bytes, 0);
-        // Only the server that begins a timeline archives its history, into the archive of that time.
+        // PostgreSQL archives a history file only on the server that began the timeline, into the
+        // archive configured at that time.
         let history = timeline_history::file_name(live.timeline);
         if live.files.contains(&history)
             && !catalog.histories.contains_key(&(live.system, live.timeline))
@@ -221,7 +234,8 @@ impl Postgres {
         self.archive()?.run(&self.options, self.programs(), &verb, COMMAND_TIMEOUT).await.map(drop)
     }
 
-    /// On a primary: closes the gaps that it can, and says what the archive can restore.
+    /// Scans the archive on a primary: fills the WAL gaps that it can, and reports what can be
+    /// restored.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -257,7 +271,8 @@ impl Postgres {
         self.update_own_conflict(&live, (due, &catalog), &mut findings).await?;
         self.save_findings_copy(live.system, &findings);
         let is_whole = catalog.unreadable.is_empty();
-        // The first backup of a new service is the operator's to schedule.
+        // A new service without backups is not reported, because the operator schedules the first
+        // backup.
         let expects_backup = !catalog.backups.is_empty()
             || owned::recorded_dirs(&self.options, owned::PRE_CUTOVER_INFIX)?
                 .iter()
@@ -281,7 +296,8 @@ impl Postgres {
         })
     }
 
-    /// Whether the segment that the archiver tries to store is in the archive already, with other content.
+    /// Returns true if the segment that the archiver is trying to store is already archived with
+    /// different content.
     pub(super) async fn is_blocked_at(
         &self,
         live: &LiveCluster,
@@ -294,15 +310,16 @@ impl Postgres {
             && self.is_archived_differently(&name).await.is_ok_and(|differs| differs)
     }
 
-    /// A text that changes with each backup that this host takes.
+    /// Returns a token that changes with each backup that this host takes.
     pub async fn last_backup(&self) -> String {
         tokio::fs::read_to_string(self.options.state_dir.join(BACKUP_TOKEN_FILE))
             .await
             .unwrap_or_default()
     }
 
-    /// On a former primary: archives the segments that its archiver had no time for, if they lie on the
-    /// present history. No other host may have them, and a rewind removes them. Returns their number.
+    /// Archives the segments that a former primary had no time to archive, if they are on the
+    /// current timeline history. Returns their number. This host may have the only copy, and
+    /// `pg_rewind` would remove it.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -321,10 +338,10 @@ impl Postgres {
         self.archive_ready_files(&self.options.data_dir, is_on_line).await
     }
 
-    /// Why the server's WAL does not reach the archive; `None`: it does.
+    /// Returns the reason why the server's WAL is not being archived, or `None` if archiving works.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// When the server does not respond.
     pub async fn archive_trouble(&self) -> Result<Option<String>, SqlError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         static SQL: LazyLock<String> = LazyLock::new(|| {
@@ -362,7 +379,8 @@ impl Postgres {
         Ok(failed.or(waiting).filter(|_| is_on))
     }
 
-    /// The backups of the archive, oldest first, and whether each leads to the present data without a gap.
+    /// Returns the archive's backups, oldest first. The flag is true if WAL replay from that backup
+    /// reaches the current data without a gap.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -370,7 +388,7 @@ impl Postgres {
         Ok(self.backup_listing().await?.backups)
     }
 
-    /// The same with the warnings of the backup program.
+    /// Returns the archive's backups together with the backup program's warnings.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -378,7 +396,8 @@ impl Postgres {
         let (catalog, current) = match self.inspect_archive().await? {
             Some((live, due, catalog)) => {
                 let mut conflicts = catalog.reused_timelines(live.system, &live.timeline_history());
-                // The list is also needed while the server is down.
+                // Listing must also work while PostgreSQL is down, so this host's copy of the
+                // findings is acceptable.
                 conflicts.extend(foreign::conflicts(&self.known_findings(live.system).await));
                 let own =
                     catalog.clone().without_conflicts(live.system, &conflicts, live.segment_bytes);
@@ -393,10 +412,10 @@ impl Postgres {
         Ok(BackupListing { backups: all, warnings: catalog.caveats() })
     }
 
-    /// Whether a primary runs on the data directory.
+    /// Returns true if a primary is running on the data directory.
     ///
     /// # Errors
-    /// When a server runs and does not answer.
+    /// When a server is running but does not respond.
     pub async fn is_primary(&self) -> Result<bool, ChangeError> {
         if self.options.data_dir.join("standby.signal").exists() {
             return Ok(false);
@@ -409,8 +428,8 @@ impl Postgres {
         Ok(get(&self.monitor(by).await?.row("read PostgreSQL's state", sql, by).await?, "is")?)
     }
 
-    /// Waits until no other process of this host takes a backup. The agent's own and that of a timer can
-    /// meet, and pgBackRest fails the second one. The turn lasts until the file is dropped.
+    /// Takes this host's backup lock, which is held until the returned file is dropped. The agent's
+    /// own backup can coincide with a scheduled one, and pgBackRest would fail the second.
     ///
     /// # Errors
     /// When the lock cannot be taken.
@@ -437,7 +456,8 @@ impl Postgres {
         }
     }
 
-    /// Takes a base backup that expires no other one, after one that runs on this host.
+    /// Takes a base backup without expiring older ones. Waits for any backup that is already
+    /// running on this host.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -445,7 +465,7 @@ impl Postgres {
         self.back_up_with_warnings(RetentionMode::Skip).await.map(drop)
     }
 
-    /// The same with a choice of the retention. Returns the warnings of the backup program.
+    /// Takes a base backup with the given retention, and returns the backup program's warnings.
     ///
     /// # Errors
     /// When the backup program fails.
@@ -470,7 +490,7 @@ impl Postgres {
         for warning in &warnings {
             tracing::warn!(warning, "the backup program printed a warning during the backup");
         }
-        // The backup is there, whatever becomes of these two.
+        // The backup has succeeded, so failures of the next two steps are ignored.
         let _ = self.scan_archive().await;
         let mark = format!("{:016x}\n", rand::random::<u64>());
         let _ = durable::write_unsynced(
@@ -481,8 +501,8 @@ impl Postgres {
         Ok(warnings)
     }
 
-    /// A warning if the archive has lost one of these backups. An older backup program always applies its
-    /// retention.
+    /// Returns a warning if one of the backups in `before` is no longer in the archive. Older
+    /// backup programs always apply their retention policy.
     async fn expired_backup_warning(&self, before: &[ArchivedBackup]) -> Option<String> {
         if before.is_empty() {
             return None;
@@ -496,11 +516,11 @@ impl Postgres {
         ))
     }
 
-    /// Makes the archive that this host sees the service's own, although it is empty or another database's,
-    /// or has foreign timelines.
+    /// Claims the archive that this host sees for the service, even if it is empty, belongs to
+    /// another database, or contains foreign timelines.
     ///
     /// # Errors
-    /// When the backup program fails, or the server does not answer.
+    /// When the backup program fails, or the server does not respond.
     pub async fn claim_archive(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         archive.run(options, programs, &["prepare".as_ref()], COMMAND_TIMEOUT).await?;

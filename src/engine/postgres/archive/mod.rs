@@ -1,7 +1,7 @@
-//! The site's backup program, and the verbs with which Regent calls it (docs/backups.md).
+//! Calls your installation's backup program, using the subcommands described in docs/backups.md.
 //!
-//! The program runs as PostgreSQL's user. Regent knows nothing of repositories or encryption, and of the
-//! retention only whether a backup may apply it.
+//! The program runs as the PostgreSQL user. Regent knows nothing about its repositories or
+//! encryption, and only controls whether a backup may apply the retention policy.
 
 pub(super) mod backup;
 pub(super) mod catalog;
@@ -41,22 +41,23 @@ pub use backup::{ArchivedBackup, RetentionMode};
 pub use conformance::ContractViolation;
 pub use maintenance::BackupListing;
 
-/// Terabytes take hours; beyond this the program hangs.
+/// Timeout for backups and restores. Terabytes take hours, so a program that takes longer than this
+/// is hung.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A repository far away can take minutes for a list.
+/// Timeout for the other subcommands. Listing a remote repository can take minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// So many warnings of one call are passed on.
+/// Maximum number of warnings reported for one call.
 const MAX_WARNINGS: usize = 8;
 
-/// The different lines that a successful call has written to its error output.
+/// Returns the distinct lines that a successful call wrote to stderr.
 fn warnings(err: &str) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let lines = err.lines().map(str::trim).filter(|line| !line.is_empty() && seen.insert(*line));
     lines.take(MAX_WARNINGS).map(str::to_owned).collect()
 }
 
-/// A word for a shell command in a setting, where `%` has a meaning too.
+/// Quotes `text` for a shell command in a PostgreSQL setting, where `%` must be escaped too.
 pub(super) fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''").replace('%', "%%"))
 }
@@ -72,8 +73,9 @@ impl Archive {
         ]
     }
 
-    /// The program as a command of PostgreSQL's shell, without its verb. The server names its data directory
-    /// itself, because a copy gets another name when it takes the place of the old data.
+    /// Returns the shell command, without the subcommand, with which PostgreSQL calls the program.
+    /// It uses `$PWD` as the data directory, because a staged copy is renamed when it replaces the
+    /// old data.
     pub(super) fn command(&self, options: &PostgresOptions) -> String {
         let env = self.environment(options).map(|(key, value)| match key {
             "REGENT_DATA_DIR" => format!("{key}=\"$PWD\""),
@@ -83,8 +85,8 @@ impl Archive {
         words.collect::<Vec<_>>().join(" ")
     }
 
-    /// Runs a verb, and returns its warnings. The program and all that it has started end if the caller
-    /// gives up.
+    /// Runs a subcommand and returns its warnings. If the caller is cancelled, the program and all
+    /// its children are killed.
     async fn run(
         &self,
         options: &PostgresOptions,
@@ -95,8 +97,8 @@ impl Archive {
         self.run_with(options, programs, verb, &[], within).await
     }
 
-    /// Takes a base backup, and returns the warnings. The retention travels in the environment, because a
-    /// program that does not know it must still take the backup.
+    /// Takes a base backup and returns the warnings. The retention choice is passed in the
+    /// environment, so that a program that does not support it still takes the backup.
     async fn back_up(
         &self,
         options: &PostgresOptions,
@@ -141,7 +143,7 @@ impl Archive {
         Ok((program, first.iter().map(OsStr::new).chain(verb.iter().copied()).collect()))
     }
 
-    /// What the archive holds.
+    /// Lists the contents of the archive.
     pub(super) async fn list(
         &self,
         options: &PostgresOptions,
@@ -167,7 +169,7 @@ impl Archive {
         }
     }
 
-    /// Fails if the program cannot back the cluster of `options` up.
+    /// Checks that the program can back up the cluster that `options` describes.
     pub(super) async fn check(
         &self,
         options: &PostgresOptions,
@@ -186,7 +188,7 @@ impl Archive {
         self.run(options, programs, &["restore".as_ref(), id.as_ref()], TRANSFER_TIMEOUT).await
     }
 
-    /// The same into a directory with files, of which it fetches only those that differ.
+    /// Restores a backup into a non-empty directory, fetching only the files that differ.
     pub(super) async fn update(
         &self,
         options: &PostgresOptions,

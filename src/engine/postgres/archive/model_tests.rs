@@ -1,8 +1,8 @@
-//! A property of R7: after any sequence of role changes, backups and cutovers, each moment leads to its own
-//! rows or to a refusal.
-//!
-//! The model has WAL, an archive, and a replay that behaves as PostgreSQL's does. A ledger has the rows of
-//! each moment. The choice of history, backup and segments is the product's.
+//! Property test of the exact recovery target rule (R7): after any sequence of role changes,
+//! backups and cutovers, a restore to any point in time either yields the rows of that time or is
+//! refused. The model simulates WAL, an archive and PostgreSQL's replay, and records the expected
+//! rows for each point in time. The production code chooses the timeline history, backup and
+//! segments.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
-//! Whether the archive that this host sees is the service's own.
+//! Checks that the archive that this host sees belongs to the service.
 //!
-//! A host whose repository is not mounted sees an empty archive, and a test service of the same name sees a
-//! foreign one. The verb `prepare` would begin the first and take the second over. So the data itself records
-//! the systems that the service has archived. That record reaches each standby, and outlasts an upgrade.
+//! A host whose repository is not mounted sees an empty archive, and a test service with the same
+//! name sees a foreign one. The backup program's `prepare` command would initialize the first and
+//! take over the second. To prevent that, the table `regent.archive` records the system identifiers
+//! that the service has archived. The table is replicated to every standby and survives upgrades.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::postgres::names::AGENT_ROLE;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The statements that record exactly these systems for a service.
+/// Builds the SQL that replaces a service's recorded system identifiers with `systems`.
 pub(in crate::postgres) fn record_systems_sql(service: &str, systems: &BTreeSet<u64>) -> String {
     let (service, systems) = (escape_literal(service), systems.iter().map(u64::to_string));
     format!(
@@ -32,7 +33,8 @@ pub(in crate::postgres) fn record_systems_sql(service: &str, systems: &BTreeSet<
     )
 }
 
-/// Fails unless the data of the system `own` may prepare an archive that has the systems `listed`.
+/// Fails unless the cluster with system identifier `own` may prepare an archive that contains the
+/// systems `listed`. `known` contains the systems that the service has archived before.
 pub(super) fn check_archive_ownership(
     own: u64,
     known: &BTreeSet<u64>,
@@ -55,7 +57,7 @@ pub(super) fn check_archive_ownership(
 }
 
 impl Postgres {
-    /// The systems that the data has recorded as archived.
+    /// Returns the system identifiers that the database records as archived by this service.
     pub(in crate::postgres) async fn archived_systems(&self) -> Result<BTreeSet<u64>, SqlError> {
         let Some(archive) = &self.options.archive else { return Ok(BTreeSet::new()) };
         let by = Instant::now() + QUERY_TIMEOUT;
@@ -70,7 +72,8 @@ impl Postgres {
         Ok(rows.iter().filter_map(|row| get::<&str>(row, "system").ok()?.parse().ok()).collect())
     }
 
-    /// Records the systems of the service's archive, on a primary.
+    /// Records the system identifiers of the service's archive in the database. Runs only on a
+    /// primary.
     pub(super) async fn record_systems(
         &self,
         service: &str,

@@ -1,7 +1,8 @@
-//! The way through an archive to a moment: which history, which backup, which segments (R7).
+//! Plans the route of a restore: the timeline history, base backup and WAL segments that reach the
+//! target, under the exact recovery target rule (R7).
 //!
-//! It never takes a damaged backup, and never takes a part of the archive for the whole, unless an operator
-//! names the backup.
+//! Unless an operator specifies the backup, a damaged backup is never used, and a partly readable
+//! archive is never treated as complete.
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
@@ -15,47 +16,49 @@ use super::catalog::{ArchiveCatalog, LiveCluster};
 use super::histories::{self, TimelineBranch, WalEventReader};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// A refusal names so many backups.
+/// Maximum number of backups listed in one message.
 const MAX_LISTED_BACKUPS: usize = 5;
 
-/// What a restore asks of the archive.
+/// The target of a restore and the operator's choices for it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::postgres) struct RestoreTargetSpec<'w> {
-    /// The moment; `None`: the end of the archive.
+    /// The target time, or `None` for the end of the archive.
     pub to: Option<WallMs>,
-    /// An operator's choices.
+    /// The timeline history that the operator selected, if any.
     pub history: Option<ArchiveHistory>,
     pub backup: Option<&'w str>,
 }
 
-/// The way to a moment.
+/// The base backup and the WAL segments that a restore uses to reach its target.
 #[derive(Clone, Debug)]
 pub(in crate::postgres) struct RestoreRoute {
     pub backup: ArchivedBackup,
-    /// The clean backup to try if this one fails.
+    /// Id of the undamaged older backup to try if this one fails.
     pub fallback_backup: Option<String>,
     pub line: TimelineHistory,
     pub segment_bytes: u64,
-    /// The first segment to replay, and the last one of the archive that the moment can need.
+    /// The first segment to replay, and the last archived segment that the target is expected to
+    /// need.
     pub segments: (u64, u64),
-    /// The last segment that the archive has of this line; with `may_end_with_backup`, before its next gap;
-    /// with `foreign_after`, before the foreign WAL.
+    /// The last usable archived segment of this history. It precedes the next gap if
+    /// `may_end_with_backup` is set, and the foreign WAL if `foreign_wal_error` is set.
     pub last_archived: u64,
-    /// The target is the end of the backup, and the WAL may end before the next commit. The restore then
-    /// takes all WAL that continues the backup.
+    /// True if the target is the end of the backup, so the WAL may end before the next commit. The
+    /// restore then replays all WAL that follows the backup without a gap.
     pub may_end_with_backup: bool,
-    /// The refusal for a replay that needs the segment after `last_archived`, if another server wrote that.
+    /// The error to report if replay needs the segment after `last_archived`. Set only if another
+    /// server wrote that segment.
     pub foreign_wal_error: Option<String>,
-    /// The highest timeline that the archive has of this system.
+    /// The highest archived timeline of this system identifier.
     pub newest_timeline: u32,
-    /// Why it follows this history, if there was a choice.
+    /// The reason for choosing this timeline history, if there were several.
     pub history_reason: Option<String>,
-    /// Damaged backups, and the warnings of the backup program.
+    /// Warnings about damaged backups, and those of the backup program.
     pub caveats: Vec<String>,
 }
 
 impl RestoreRoute {
-    /// The advice after a failure that the backup may have caused.
+    /// Returns advice for the operator after a failure that the backup may have caused.
     pub fn advice(&self) -> String {
         let id = &self.backup.id;
         match &self.fallback_backup {
@@ -71,7 +74,8 @@ impl ArchivedBackup {
         (self.start.0 / segment_bytes, self.stop.0.saturating_sub(1) / segment_bytes)
     }
 
-    /// Why no restore can use this backup, whatever WAL the archive has.
+    /// Returns the reason why no restore can use this backup regardless of the archived WAL, or
+    /// `None` if it is usable.
     pub(super) fn restore_blocker(&self) -> Option<String> {
         (self.tablespace_count > 0).then(|| {
             format!(
@@ -83,7 +87,7 @@ impl ArchivedBackup {
 }
 
 impl ArchiveCatalog {
-    /// The last segment that the archive has of a line.
+    /// Returns the number of the last archived segment on a timeline history.
     pub(super) fn last_archived(
         &self,
         (system, line, size): (u64, &TimelineHistory, u64),
@@ -95,8 +99,9 @@ impl ArchiveCatalog {
         names.filter_map(on_line).max()
     }
 
-    /// The first of these segments that was archived after `to`. A restore to `to` needs the WAL up to that
-    /// segment. The segment may still end before `to`, so recovery has the last word.
+    /// Returns the first of these segments that was archived after `to`. A restore to `to` needs
+    /// the WAL up to that segment. This is an estimate, because the segment's records may still end
+    /// before `to`.
     pub(super) fn first_archived_after(
         &self,
         (system, line, size): (u64, &TimelineHistory, u64),
@@ -108,11 +113,12 @@ impl ArchiveCatalog {
         })
     }
 
-    /// The way from the newest clean backup to a primary on `line`, whose own WAL begins at the segment
-    /// `oldest`. The backup must have ended after `newer_than`.
+    /// Plans a clone from the archive: the newest undamaged backup plus the WAL up to segment
+    /// `oldest`, where the WAL of the primary on `line` begins. The backup must have ended after
+    /// `newer_than`.
     ///
     /// # Errors
-    /// Why a base backup is the better clone.
+    /// Returns the reason why `pg_basebackup` is the better way to clone.
     pub fn route_to_primary(
         &self,
         (system, line): (u64, TimelineHistory),
@@ -146,7 +152,7 @@ impl ArchiveCatalog {
                 line.segment_file_name(first + count, segment_bytes)
             ));
         }
-        // Replay is several times slower than a copy of files.
+        // WAL replay is several times slower than copying files.
         if count * segment_bytes > backup.bytes.max(1 << 30) {
             return Err(format!(
                 "the WAL since backup {} is larger than the database, so replaying \
@@ -170,10 +176,11 @@ impl ArchiveCatalog {
         })
     }
 
-    /// The way to what is wanted. Where the archive has several histories, `reader` reads a few segments.
+    /// Plans the route to the requested target. If the archive has several timeline histories,
+    /// `reader` reads a few segments to choose one.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// Returns messages for the operator that explain why the target cannot be reached.
     pub(super) async fn route(
         &self,
         requested: RestoreTargetSpec<'_>,
@@ -204,7 +211,8 @@ impl ArchiveCatalog {
         let mut route = found
             .await
             .map_err(|history_reason: Vec<_>| [history_reason, self.caveats()].concat())?;
-        // A replay to a moment proves that it has arrived. The end of a part proves nothing.
+        // Replay to a target time proves that it got there. The end of a partly readable archive
+        // may not be the real end.
         if !self.unreadable.is_empty() && requested.to.is_none() && requested.backup.is_none() {
             let history_reason = format!(
                 "part of the archive is unreadable, so its end is unknown. Repair that part, or \
@@ -217,8 +225,9 @@ impl ArchiveCatalog {
         Ok(route)
     }
 
-    /// The history of this host's data, if the target is the end of one of its backups and no WAL follows
-    /// that backup. The WAL of such a backup may have no commit by which to choose a history.
+    /// Returns the local instance's branch if the target is the end of one of its backups and no
+    /// WAL follows that backup. Such a backup's WAL may contain no commit by which to choose a
+    /// history.
     fn branch_of_lone_backup<'b>(
         &self,
         all: &'b [TimelineBranch],
@@ -231,7 +240,7 @@ impl ArchiveCatalog {
         (route.may_end_with_backup && route.last_archived == stop).then_some(own)
     }
 
-    /// Fails if no backup is old enough for the moment.
+    /// Fails if no backup ended at or before the target time.
     fn ensure_backup_before(&self, to: Option<WallMs>) -> Result<(), String> {
         let first = self.backups.iter().map(|it| it.finished_at).min();
         let first =
@@ -245,7 +254,8 @@ impl ArchiveCatalog {
         })
     }
 
-    /// The way along one history: from the named backup, or else from the newest clean one.
+    /// Plans the route along one branch, from the requested backup or else from the newest
+    /// undamaged one.
     fn route_along_branch(
         &self,
         branch: &TimelineBranch,
@@ -288,7 +298,7 @@ impl ArchiveCatalog {
                 })?,
             };
         let mut route = way(usable[at]).map_err(with_damage)?;
-        // A copied repository has the same ids.
+        // Skip entries with the same id, which come from a copy of the repository.
         let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
         let mut caveats = match requested.backup {
             Some(_) => Vec::from_iter(
@@ -308,7 +318,7 @@ impl ArchiveCatalog {
         })
     }
 
-    /// Why the backup that an operator has named cannot be used.
+    /// Explains why the backup that an operator requested cannot be used.
     fn unusable_backup_message(&self, id: &str, to: Option<WallMs>) -> String {
         match self.backups.iter().find(|it| it.id == id) {
             None => format!("the archive has no backup {id}"),
@@ -325,7 +335,8 @@ impl ArchiveCatalog {
         }
     }
 
-    /// The way from a backup to `to`, or to the end of the history's archived WAL.
+    /// Plans the route from a backup to the time `to`, or to the end of the branch's archived WAL
+    /// if `to` is `None`.
     fn route_from_backup(
         &self,
         backup: &ArchivedBackup,
@@ -396,7 +407,8 @@ impl ArchiveCatalog {
     }
 }
 
-/// The refusal for a missing segment. `is_later`: the backup itself does not need that segment.
+/// Builds the error message for a missing WAL segment. `is_later` is true if the backup itself does
+/// not need that segment.
 fn missing_segment_message(backup: &ArchivedBackup, segment: &str, is_later: bool) -> String {
     let (id, ended) = (&backup.id, format_utc(backup.finished_at));
     if is_later {

@@ -1,4 +1,5 @@
-//! Ways through archives with failovers, restores, upgrades and gaps.
+//! Tests how a restore finds its recovery path through WAL archives that contain failovers, earlier
+//! restores, upgrades and gaps.
 
 use async_trait::async_trait;
 use regent_core::time::WallMs;

@@ -1,4 +1,6 @@
-//! Finds the way through an archive. Where it has several histories, a few segments of each are read.
+//! Fetches WAL segments from the archive and reads them with `pg_waldump`. The commit times in them
+//! are used to choose among timeline histories for a restore, and to find where a restorable time
+//! range ends.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -17,20 +19,21 @@ use crate::postgres::pgdata::durable;
 use crate::postgres::programs::{OLDEST_TESTED_VERSION, Programs};
 use crate::postgres::staging::StageError;
 
-/// Reads segments in a directory of its own.
+/// Fetches WAL segments into a temporary directory and caches the events found in them.
 struct WalScanner<'s> {
     archive: &'s Archive,
     options: &'s PostgresOptions,
     catalog: &'s ArchiveCatalog,
     live: Option<&'s LiveCluster>,
     dir: PathBuf,
-    /// By system: its programs, and a data directory by which the backup program knows it.
+    /// For each system identifier, the matching PostgreSQL programs and a data directory by which
+    /// the backup program recognizes that system.
     systems: HashMap<u64, (Programs, PostgresOptions)>,
     event_cache: HashMap<(u64, String), Vec<WalEvent>>,
 }
 
 impl Archive {
-    /// The way to what is wanted.
+    /// Lists the archive and plans the restore route to the requested target.
     pub(in crate::postgres) async fn route(
         &self,
         (options, programs): (&PostgresOptions, &Programs),
@@ -58,7 +61,8 @@ impl Archive {
 }
 
 impl Postgres {
-    /// [`Catalog::coverage`], with the ends of its windows read from the WAL.
+    /// Computes [`ArchiveCatalog::coverage`], and reads the WAL to find where each restorable time
+    /// range ends.
     pub(super) async fn read_coverage(
         &self,
         catalog: &ArchiveCatalog,
@@ -81,20 +85,21 @@ impl Postgres {
     }
 }
 
-/// The first time in the description of a record.
+/// Parses the first timestamp in `pg_waldump`'s description of a record.
 fn parse_timestamp(what: &str) -> Option<WalTimestamp> {
     let mut words = what.split_once(" UTC")?.0.rsplit(' ');
     let (time, day) = (words.next()?, words.next()?);
     Some(WalTimestamp(format!("{day}T{time}Z")))
 }
 
-/// PostgreSQL writes this record only if it was asked to promote. Other recoveries end with a checkpoint.
+/// Parses an end-of-recovery record. PostgreSQL writes this record only for a requested promotion;
+/// other recoveries end with a checkpoint.
 fn parse_promotion(line: &str) -> Option<WalEvent> {
     let what = line.split_once("desc: ")?.1.strip_prefix("END_OF_RECOVERY tli ")?;
     Some(WalEvent::Promotion(what.split_once(';')?.0.parse().ok()?, parse_timestamp(what)?))
 }
 
-/// The mark in a line of `pg_waldump`.
+/// Parses a transaction end or a server stop from a line of `pg_waldump` output.
 fn parse_event(line: &str) -> Option<WalEvent> {
     let (head, what) = line.split_once("desc: ")?;
     match (head.split_whitespace().nth(1)?, what.split([' ', '_']).next()?) {
@@ -108,8 +113,8 @@ fn parse_event(line: &str) -> Option<WalEvent> {
     }
 }
 
-/// Gives a control file another system identifier. Its checksum follows the fields, whose length differs
-/// between versions.
+/// Replaces the system identifier in a control file and updates the checksum. The checksum must be
+/// searched for, because its offset differs between PostgreSQL versions.
 fn set_system_identifier(control: &mut [u8], system: u64) -> Option<()> {
     let is_sum = |at: &usize| {
         control.get(*at..*at + 4) == Some(&crc32c::crc32c(&control[..*at]).to_ne_bytes()[..])
@@ -122,8 +127,9 @@ fn set_system_identifier(control: &mut [u8], system: u64) -> Option<()> {
 }
 
 impl WalScanner<'_> {
-    /// A backup program finds the WAL of a system by the control file in the data directory. After the loss
-    /// of all hosts there is none, so an empty cluster stands in.
+    /// Returns options whose data directory has the given system identifier, because a backup
+    /// program locates a system's WAL through the control file. If no such directory exists, as
+    /// after the loss of all hosts, creates an empty cluster as a placeholder.
     async fn options_for_system(
         &self,
         system: u64,
@@ -150,8 +156,9 @@ impl WalScanner<'_> {
         }
     }
 
-    /// Fetches a segment, and returns the programs that read it. Without a backup, the version of a system is
-    /// the one with which the backup program finds its WAL.
+    /// Fetches a segment, and returns the PostgreSQL programs that can read it. If no backup
+    /// reveals the system's major version, tries each installed version until the backup program
+    /// finds the WAL.
     async fn fetch(&mut self, branch: &TimelineBranch, name: &str) -> Result<Programs, DiskError> {
         let to = self.dir.join(name);
         if let Some((programs, options)) = self.systems.get(&branch.system) {
@@ -198,7 +205,8 @@ impl WalScanner<'_> {
         let take =
             |line: &str| marks.extend(parse_event(line).into_iter().chain(parse_promotion(line)));
         let ended = programs.run_lines("pg_waldump", &args, &[], COMMAND_TIMEOUT, take).await?;
-        // The instance's own WAL ends in the middle of a file.
+        // Only an archived segment must be fully readable. The local instance's WAL normally ends
+        // in the middle of a file.
         if is_archived {
             marks.extend((!ended.ok).then_some(WalEvent::Hole));
             durable::remove(&path)?;

@@ -1,8 +1,9 @@
-//! The times to which an archive can restore the present data, and the gap that ends them.
+//! Computes the time ranges (windows) to which the current data can be restored from the archive,
+//! and finds WAL gaps.
 //!
-//! A window must contain only moments that a restore accepts, so it is built from the rules in
-//! [`super::route`]. Each clean backup serves the moments from its own end until the end of the next one,
-//! as far as its WAL continues without a gap.
+//! A window must contain only times that a restore accepts, so it follows the rules in
+//! [`super::route`]. Each undamaged backup covers the time from its own end to the end of the next
+//! backup, as far as its WAL continues without a gap.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,38 +16,42 @@ use super::catalog::{ArchiveCatalog, LiveCluster};
 use super::histories::{TimelineBranch, WalEvent, WalEventReader};
 use crate::postgres::times;
 
-/// The most segments before a gap that are searched for a commit. The agent commits every few seconds, so
-/// only a stop of the server leaves a segment without one.
+/// Maximum number of segments before a gap that are searched for a commit. The agent commits every
+/// few seconds, so a segment has no commit only if the server was stopped.
 const SEARCHED_SEGMENTS: usize = 4;
 
-/// The newest commit in each segment that was read, by system and file name; `None`: it has no commit.
+/// Cache of the newest commit time in each segment that was read, keyed by system identifier and
+/// file name. `None` means that the segment has no commit.
 pub(super) type LastCommits = BTreeMap<(u64, String), Option<WallMs>>;
 
-/// What an archive can restore of one history.
+/// Describes how much of one timeline history the archive can restore.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ArchiveCoverage {
-    /// Until [`Catalog::read_ends`] has run, a window before a gap ends with its backup.
+    /// The restorable time ranges. Until [`ArchiveCatalog::read_window_ends`] has run, a range
+    /// before a gap ends at its backup's end time.
     pub restorable: RestorableRanges,
     /// The first segment that the archive lacks after its newest backup.
     pub gap: Option<String>,
-    /// The backups from which replay reaches the present data.
+    /// The backups from which WAL replay reaches the current data.
     pub usable_backups: Vec<ArchivedBackup>,
-    /// No backup leads to the present data, or the newest one of the archive is of another system. A host
-    /// that cannot read both systems follows the one with the newest backup.
+    /// True if no backup is on the current timeline history, or if the archive's newest backup
+    /// belongs to another system identifier. The latter matters because a host that cannot read
+    /// both systems' WAL restores the one with the newest backup.
     pub lacks_backup: bool,
-    /// A sentence about the newest backup that leads to the present data, if that is damaged.
+    /// Describes the damage of the newest backup on the current timeline history, if it is damaged.
     pub damage: Option<String>,
     spans: Vec<BackupSpan>,
 }
 
-/// The moments that a restore reaches from one backup.
+/// The range of target times that a restore can reach from one backup.
 #[derive(Debug, PartialEq, Eq)]
 struct BackupSpan {
     from: WallMs,
     to: WallMs,
-    /// The end of the next clean backup, which a restore chooses from then on.
+    /// End time of the next undamaged backup, which a restore uses for later targets.
     next_backup: Option<WallMs>,
-    /// The segments from the backup's last one up to a gap. Only their commits tell how far `to` extends.
+    /// The segments from the backup's last segment up to a WAL gap. Only their commit times show
+    /// how far `to` extends.
     before_gap: Option<RangeInclusive<u64>>,
 }
 
@@ -72,7 +77,8 @@ impl ArchiveCoverage {
 }
 
 impl ArchiveCatalog {
-    /// `due` is the first segment that the archive may still lack, because the archiver has not come to it.
+    /// Computes what the archive can restore of the local cluster's history. `due` is the first
+    /// segment that the archiver has not processed, so its absence is not a gap.
     pub(super) fn coverage(&self, live: &LiveCluster, due: u64) -> ArchiveCoverage {
         let (line, size) = (live.timeline_history(), live.segment_bytes);
         let archived =
@@ -112,11 +118,13 @@ impl ArchiveCatalog {
             let is_lost = Some(missing) < last_archived
                 && !live.files.contains(&line.segment_file_name(missing, size));
             if next.is_some_and(|it| it.restore_blocker().is_some()) {
-                // The WAL creates a tablespace at an unknown time, and no replay gets past that.
+                // The WAL creates a tablespace at an unknown time, and replay cannot continue past
+                // that, so the span is not extended.
             } else if found.gap.is_some() || is_lost {
                 span.before_gap = (missing - 1 > stop).then(|| stop..=missing - 1);
             } else {
-                // This host has the WAL after the archive's, with the commit at which a replay stops.
+                // This host has the WAL that is not yet archived, including the commit at which
+                // replay would stop.
                 span.to = next_backup.or(archived(missing - 1)).unwrap_or(from);
             }
             found.spans.push(span);
@@ -126,9 +134,9 @@ impl ArchiveCatalog {
         found
     }
 
-    /// Extends each window before a gap to its last commit. A restore needs a commit after its target, and
-    /// the time at which a segment was archived may be long after that. `known` avoids reading a segment
-    /// twice.
+    /// Extends each window that precedes a gap to its last commit. A restore needs a commit after
+    /// its target, and a segment may have been archived long after its last commit. `known` caches
+    /// the segments that were already read.
     pub(super) async fn read_window_ends(
         &self,
         coverage: &mut ArchiveCoverage,
@@ -159,7 +167,7 @@ impl ArchiveCatalog {
     }
 }
 
-/// The newest commit in these segments; `None`: it is unknown.
+/// Returns the time of the newest commit in these segments, or `None` if it is unknown.
 async fn last_commit(
     branch: &TimelineBranch,
     numbers: RangeInclusive<u64>,

@@ -1,4 +1,5 @@
-//! The restorable windows agree with the restore, and a clone uses only a backup that it can trust.
+//! Tests that the reported recovery windows match what a restore accepts, and that a clone uses
+//! only a backup that it can trust.
 
 use regent_core::time::WallMs;
 

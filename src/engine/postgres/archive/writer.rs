@@ -1,9 +1,10 @@
-//! Whether another server is still writing into the archive that a new service is about to continue (R11).
+//! Detects whether another server is still writing to the archive that a restored service is about
+//! to continue, for the single archive writer rule (R11).
 //!
-//! A recent segment proves nothing, because a service is often restored seconds after its loss. A primary
-//! archives at least once per `archive_timeout`, so the builder watches until the archive either grows or has
-//! been quiet for longer than that.
-//! The time of the restore itself counts, so a long restore does not wait at all.
+//! A recent segment proves nothing, because a service is often restored seconds after it was lost.
+//! A primary archives at least once per `archive_timeout`, so the restoring agent polls until the
+//! archive either grows or has been quiet for longer than that. The duration of the restore counts
+//! as quiet time, so a long restore does not wait at all.
 
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,18 +22,21 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::names::REGENT_CONF_FILE;
 use crate::postgres::pgdata::durable;
 
-/// Regent's `archive_timeout`.
+/// Regent's default `archive_timeout`.
 const DEFAULT_ARCHIVE_INTERVAL: Duration = Duration::from_secs(60);
-/// A service may declare a longer `archive_timeout`. A recovery never waits for more than this one.
+/// Upper limit on the archiving interval that a restore waits for, even if the service declares a
+/// longer `archive_timeout`.
 const MAX_ARCHIVE_INTERVAL: Duration = Duration::from_secs(900);
 /// Allows for the upload of a segment, and for a small difference between the clocks of host and storage.
 const MARGIN: Duration = Duration::from_secs(30);
 /// A service that is being deleted still archives its last segments for this long.
 const LAST_SEGMENTS_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The intervals of this long before the newest segment count as the writer's present habit.
+/// Only segments archived within this time before the newest one are used to estimate the archiving
+/// interval.
 const RECENT_MS: u64 = 24 * 3_600_000;
-/// Fewer long intervals in a row may be outages, which must not delay a recovery.
+/// Number of consecutive long intervals needed to count as the normal rate. Fewer may be outages,
+/// which must not delay a restore.
 const MIN_CONSECUTIVE_INTERVALS: usize = 3;
 
 fn archive_timeout(settings: &Parameters) -> Option<Duration> {
@@ -40,7 +44,7 @@ fn archive_timeout(settings: &Parameters) -> Option<Duration> {
     Duration::try_from_secs_f64(micros / 1e6).ok()
 }
 
-/// The `archive_timeout` of the server whose backup is in `dir`.
+/// Reads `archive_timeout` from the configuration files of the backup restored in `dir`.
 pub(in crate::postgres) fn timeout_in_backup(dir: &Path) -> Result<Option<Duration>, DiskError> {
     let texts = [
         durable::read(&dir.join(REGENT_CONF_FILE))?,
@@ -49,8 +53,9 @@ pub(in crate::postgres) fn timeout_in_backup(dir: &Path) -> Result<Option<Durati
     Ok(archive_timeout(&conf_files::parse_settings(texts.iter().flatten().map(String::as_str))))
 }
 
-/// The longest interval that the writer has kept up recently, by the ascending times of its segments. The
-/// last intervals alone do not show it, because a burst of writes fills segments early.
+/// Returns the longest archiving interval that the writer has recently sustained, given the
+/// segments' times in ascending order. The last intervals alone would be misleading, because a
+/// burst of writes fills segments early.
 fn sustained_interval(times_ms: &[u64]) -> Option<Duration> {
     let newest = times_ms.last()?;
     let recent = times_ms.windows(2).filter(|it| newest - it[1] <= RECENT_MS);
@@ -63,22 +68,22 @@ fn sustained_interval(times_ms: &[u64]) -> Option<Duration> {
 enum ArchiveActivity {
     InUse,
     Quiet,
-    /// It is quiet if nothing arrives for this much longer.
+    /// The archive counts as quiet if no segment arrives for this much longer.
     Undecided(Duration),
 }
 
-/// Successive lists of one archive.
+/// Compares successive listings of an archive to see whether it grows.
 #[derive(Debug, Default)]
 struct ArchiveGrowthWatch {
     /// The writer's `archive_timeout`, if a setting reveals it.
     timeout: Option<Duration>,
     previous: Option<ArchiveCatalog>,
-    /// When a new segment last appeared, since the first list.
+    /// Time from the first listing until a new segment last appeared.
     grew_after: Option<Duration>,
 }
 
 impl ArchiveGrowthWatch {
-    /// Judges a list that was made `elapsed` after the first one.
+    /// Evaluates a listing that was made `elapsed` after the first one.
     fn evaluate(
         &mut self,
         catalog: ArchiveCatalog,
@@ -96,8 +101,8 @@ impl ArchiveGrowthWatch {
         times.sort_unstable();
         self.previous = Some(catalog);
         let Some(newest) = times.last() else { return ArchiveActivity::Quiet };
-        // The storage's clock may be ahead, and a copied repository has new times, so the watch itself
-        // counts too.
+        // The time spent polling also counts, because the storage's clock may be ahead and a copied
+        // repository has new file times.
         let quiet_for = match self.grew_after {
             Some(grew_after) => elapsed - grew_after,
             None => Duration::from_millis(now.0.saturating_sub(*newest)).max(elapsed),
@@ -114,8 +119,9 @@ impl ArchiveGrowthWatch {
 }
 
 impl Postgres {
-    /// The list of the archive, if this restore makes the service a new writer of it. An in-place restore
-    /// does not. The source of the restore does not matter, because the service archives under its own name.
+    /// Returns the archive listing if this restore makes the service a new writer of the archive,
+    /// or `None` otherwise, as for an in-place restore. The source of the restore does not matter,
+    /// because the service archives under its own name.
     async fn archive_to_join(
         &self,
         order: &CutoverOrder,
@@ -126,7 +132,7 @@ impl Postgres {
             return Ok(None);
         };
         let catalog = match archive.list(&self.options, self.programs()).await {
-            // The archive of a new name may not exist yet.
+            // The archive for a new service name may not exist yet.
             Err(_) if archive.service != of.as_str() => return Ok(None),
             listed => listed?,
         };
@@ -139,7 +145,8 @@ impl Postgres {
             Some(_) => {
                 !self.archived_systems().await.unwrap_or_default().is_disjoint(&catalog.systems())
             }
-            // The lost data may have been another database, which has never written into this archive.
+            // Require evidence that this host has used the archive, because the lost data may have
+            // been a different database.
             None => {
                 order.had_primary == Some(true)
                     && catalog.systems().into_iter().any(|it| self.copied_findings(it).is_some())
@@ -148,7 +155,8 @@ impl Postgres {
         Ok((!is_in_place).then_some(catalog))
     }
 
-    /// A line for the plan of a restore that may have to wait for the archive, or for an approval.
+    /// Returns a note for the restore plan if the restore may have to wait for the archive to be
+    /// quiet, or for an approval.
     pub(in crate::postgres) async fn archive_writer_note(
         &self,
         order: &CutoverOrder,
@@ -158,10 +166,12 @@ impl Postgres {
         Ok(self.archive_to_join(order).await?.map(|_| note.to_owned()))
     }
 
-    /// The value of `Staged::is_archive_in_use`. `in_backup` is the restored backup's `archive_timeout`.
+    /// Polls the archive to determine `Staged::is_archive_in_use`. `in_backup` is the restored
+    /// backup's `archive_timeout`.
     ///
     /// # Errors
-    /// When the archive cannot be listed, or is in use and the coordinators cannot ask for approval.
+    /// When the archive cannot be listed, or is in use and the coordinators cannot request an
+    /// approval.
     pub(in crate::postgres) async fn is_archive_in_use(
         &self,
         order: &CutoverOrder,
@@ -172,7 +182,8 @@ impl Postgres {
             return Ok(None);
         }
         let Some(mut catalog) = self.archive_to_join(order).await? else { return Ok(None) };
-        // The setting may have changed since the backup, and a namesake is often declared by the same file.
+        // Also consider the declared value: it may have changed since the backup, and another
+        // service with this name often uses the same declaration.
         let declared = alter_system::requested_settings(&self.options)
             .ok()
             .and_then(|it| archive_timeout(&it));

@@ -1,6 +1,8 @@
-//! A superuser's way into a primary that stays closed, to remove the cause.
+//! Lets a superuser log in to a primary that rejects client connections, so that an operator can
+//! fix the cause.
 //!
-//! Only a checked superuser is let in, and only on this host, so no client is (D8).
+//! Only a verified superuser is admitted, and only from this host, which preserves the promotion
+//! client lockout rule (D8).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,14 +21,16 @@ use crate::postgres::names::AGENT_ROLE;
 use crate::postgres::options::SuperuserAccessPurpose;
 
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A database that nearly each cluster has, and in which Regent's roles have no settings of their own.
+/// Fallback database. Nearly every cluster has it, and Regent's roles have no per-database settings
+/// there.
 const FALLBACK_DATABASE: &str = "template1";
 
 impl Postgres {
-    /// Lets the superuser `role` log in on this host, although the server is closed; `None` ends that.
+    /// Lets the superuser `role` log in from this host while the server rejects clients. `None`
+    /// revokes that access.
     ///
     /// # Errors
-    /// When `role` is no superuser, or the server cannot be told.
+    /// When `role` is not a superuser, or the server cannot be reloaded.
     pub async fn admit(
         &self,
         role: Option<&str>,
@@ -39,7 +43,8 @@ impl Postgres {
         self.set_access_rule(SuperuserAccessPurpose::Repair, role, postmaster, by).await
     }
 
-    /// Puts the access rule for `role` in force, or removes it.
+    /// Adds a `pg_hba.conf` rule for `role`, or removes the rule if `role` is `None`, and reloads
+    /// the server.
     async fn set_access_rule(
         &self,
         purpose: SuperuserAccessPurpose,
@@ -56,15 +61,16 @@ impl Postgres {
         }
         let reload_result = postmaster.reload().await;
         if role.is_none() {
-            // A server that does not run reads the rules when it starts.
+            // A failed reload is harmless here, because a stopped server reads the rules when it
+            // starts.
             return Ok(());
         }
         reload_result.map_err(ChangeError::Signal)?;
         Ok(reload_proof::wait_for_signal_handling(&self.options, by).await?)
     }
 
-    /// A session of `role` over the socket. The rule that allows it ends with the login. It lets in only root
-    /// and PostgreSQL's user, who own the files anyway.
+    /// Opens a session as `role` over the Unix socket, using a temporary `pg_hba.conf` rule. The
+    /// rule admits only root and PostgreSQL's OS user, who own the data files anyway.
     pub(super) async fn log_in_as(
         &self,
         role: &str,
@@ -85,7 +91,8 @@ impl Postgres {
         self.with_temporary_rule(role, login, postmaster, by).await
     }
 
-    /// The same in one database. A rule costs two reloads, so the site's own rules are tried first.
+    /// Opens a session as `role` in a given database over the Unix socket. The existing access
+    /// rules are tried first, because a temporary rule costs two reloads.
     pub(crate) async fn log_in_to(
         &self,
         (role, database): (&str, &str),
@@ -107,7 +114,8 @@ impl Postgres {
         let Some(socket_dir) = &self.options.socket_dir else {
             return Err(DiskError::Setting("PostgreSQL has no Unix socket".to_owned()).into());
         };
-        // The site's libraries may be the fault. PostgreSQL refuses this option to other roles.
+        // Disable preloaded libraries, because they may be the cause of the fault. PostgreSQL
+        // allows this option only for superusers.
         let settings =
             link::session_options(self.programs().version) + "-c session_preload_libraries=";
         let mut config = Config::new();
@@ -132,7 +140,8 @@ impl Postgres {
         link
     }
 
-    /// A session of the agent that reads the shared catalogs, also if its own database refuses it.
+    /// Returns an agent session for reading the shared catalogs. Falls back to `template1` if the
+    /// usual database rejects the login.
     pub(super) async fn catalog_session(&self, by: Instant) -> Result<Arc<SqlSession>, SqlError> {
         match self.monitor(by).await {
             Err(error) if error.login_rejection().is_some() => {
@@ -155,7 +164,7 @@ impl Postgres {
         by: Instant,
     ) -> Result<(), ChangeError> {
         let refused = |why: &str| Err(DiskError::Setting(format!("{role:?} {why}")).into());
-        // In the access list such a name would stand for other roles.
+        // In `pg_hba.conf`, such a name would match other roles.
         if role.is_empty() || role.starts_with(['/', '+', '@']) || role.contains(char::is_control) {
             return refused("cannot be used as a role name in pg_hba.conf");
         }
@@ -169,7 +178,7 @@ impl Postgres {
                     error.server_message()
                 ));
             }
-            // The repair may be that of the agent's own login.
+            // The agent's own login may be what needs repair, so log in as `role` instead.
             Err(_) => match self.log_in_as(role, postmaster, by).await {
                 Ok(link) => Arc::new(link),
                 Err(ChangeError::Sql(error)) => {

@@ -1,8 +1,9 @@
-//! The logins on a copy of an outside primary (protocol.md O5).
+//! Handles logins on a standby of an external primary, under the takeover role creation rule (O5).
 //!
-//! A standby cannot make roles. So the agent logs in to its copy as a superuser of the source, over the
-//! socket and by `peer`. The promoted copy makes Regent's roles in one transaction, which also removes the
-//! epochs of any other Regent, and tags the schema. Each copy changes to these roles when it sees the tag.
+//! A standby cannot create roles, so the agent logs in as a superuser of the external primary, over
+//! the Unix socket with `peer` authentication. After promotion, one transaction creates Regent's
+//! roles, removes the epochs of any other Regent installation, and tags the `regent` schema. Each
+//! standby switches to Regent's roles when it sees that tag.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,16 +25,17 @@ use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::{initdb, marker, pg_control};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Logins that have begun as the superuser end within this time.
+/// Time allowed for logins that are already in progress as the superuser to finish.
 const LOGIN_DRAIN_TIME: Duration = Duration::from_millis(500);
 
-/// The name of the superuser, and then one tag in each line.
+/// Returns the path of the state file, which holds the superuser's name followed by one service tag
+/// per line.
 fn state_file_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("outside")
 }
 
 impl PostgresOptions {
-    /// Reads the record, at a start of the agent.
+    /// Loads the borrowed superuser's name and the tags from the state file when the agent starts.
     pub(in crate::postgres) fn load_borrowed_login(&self) -> Result<(), DiskError> {
         let text = durable::read(&state_file_path(self))?.unwrap_or_default();
         let mut lines = text.lines().map(str::to_owned);
@@ -47,7 +49,8 @@ impl PostgresOptions {
     }
 }
 
-/// Lets the agent in, if the data is such a copy.
+/// Adds the `pg_hba.conf` rule for the borrowed superuser, if the data is a clone of an external
+/// primary.
 pub(crate) fn admit_borrowed_superuser(
     options: &PostgresOptions,
     owner: FileOwner,
@@ -56,7 +59,7 @@ pub(crate) fn admit_borrowed_superuser(
     pg_hba::admit(options, SuperuserAccessPurpose::Copy, Some(&it.superuser), owner).map(drop)
 }
 
-/// Makes Regent's roles on a promoted copy, unless it has them.
+/// Creates Regent's roles on a promoted standby of an external primary, unless they already exist.
 pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<(), ChangeError> {
     let Some(borrowed) = pg.options.borrowed() else { return Ok(()) };
     let monitor = pg.monitor(by).await?;
@@ -67,8 +70,9 @@ pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<()
     }
     let secrets = pg.run_file_io(|options, _| passfile::read(&options.passfile)).await?;
     let tag = escape_literal(borrowed.tags.last().map_or("", String::as_str));
-    // No standby can log in before this commit. The commit of the epoch follows, and waits for them.
-    // The log must not show the passwords, and no event trigger of the source must refuse a statement.
+    // Commit locally, because no standby can log in before this commit. The epoch's commit follows
+    // and waits for the standbys. Logging is disabled to hide the passwords, and event triggers are
+    // disabled so that they cannot reject a statement.
     let sql = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
         SET log_min_error_statement = 'panic'; SET synchronous_commit = 'local';
         SET session_replication_role = 'replica'";
@@ -132,7 +136,8 @@ impl Postgres {
                 "{error}; `regent agent init --follow-user` writes the passfile"
             ))
         })?;
-        // A service that is declared again has another tag, and the data may have the former one.
+        // Keep earlier tags. A service that is declared again gets a new tag, but the data may
+        // carry the former one.
         let (mut tags, tag) = (
             was.clone().map(|it| it.tags).unwrap_or_default(),
             format!("Regent {:016x}", source.tag),
@@ -150,7 +155,7 @@ impl Postgres {
             })
             .await?;
         }
-        // So few bits tell nothing of a password.
+        // A 16-bit checksum is too short to reveal the passwords.
         let all = [&secrets.agent, &secrets.replication, &secrets.rewind]
             .map(|it| it.reveal())
             .join("\n");
@@ -170,7 +175,7 @@ impl Postgres {
         })
         .await?;
         *self.options.shared.borrowed.lock() = None;
-        // A session that is in use stays at the first call.
+        // Repeat, because a session that is in use survives the first call.
         for _ in 0..3 {
             instance::close_all(self);
             sleep(LOGIN_DRAIN_TIME).await;

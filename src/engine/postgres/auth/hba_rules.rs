@@ -1,14 +1,16 @@
-//! Which access rules are in force: those of the agent's file, if the server takes them.
+//! Decides which `pg_hba.conf` rules are in effect: the configured ones, provided that PostgreSQL
+//! accepts them.
 //!
-//! A rule with a typing error does its harm at the next start or promotion, when no operator looks.
-//! The server then refuses the whole file, and either does not start or lets no client in. So the
-//! agent asks the server about the rules before it writes the first list ([`trial_start`]).
+//! A typo in a rule would otherwise take effect at the next start or promotion, when no operator is
+//! watching. PostgreSQL then rejects the whole file, and either fails to start or admits no client.
+//! So the agent validates the rules before it first writes the file ([`trial_start`]).
 //!
-//! Rules that the server takes are kept as the last valid ones. If it refuses a rule, the last
-//! valid rules are in force. Without those, the rules before the first refused one are in force.
-//! The first rule that matches decides, so these let in no client that the whole list keeps out.
+//! Accepted rules are saved as the last valid rules, which stay in effect if a later rule is
+//! rejected. If none were saved, the rules before the first rejected one are used. The first
+//! matching rule decides, so this prefix admits no client that the full list would reject.
 //!
-//! This is decided once for each set of configured rules, so that the list on disk can be compared with it.
+//! The decision is made once per set of configured rules, so that the file on disk can be compared
+//! with it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,14 +28,15 @@ const LAST_VALID_FILE: &str = "access.valid";
 const HEADER: &str = "# The access rules that PostgreSQL took last. Written by Regent.";
 
 impl HbaRuleSet {
-    /// Those of the declaration or of the agent's file, also if the server refuses them.
+    /// Returns the rules from the declaration or the agent's configuration file, even if PostgreSQL
+    /// rejects them.
     pub(crate) fn configured(options: &PostgresOptions) -> Self {
         let declared = options.declared.current().access;
         let clients = declared.unwrap_or_else(|| options.client_hba.clone());
         Self { peers: options.peers.clone(), clients }
     }
 
-    /// Those in force.
+    /// Returns the rules that are in effect.
     pub(crate) fn effective(options: &PostgresOptions) -> Self {
         let instead = options.access.validation().and_then(|settled| settled.replacement.clone());
         instead.unwrap_or_else(|| Self::configured(options))
@@ -60,7 +63,7 @@ impl HbaRuleSet {
     }
 }
 
-/// A refused rule: whose it is, by its place in the agent's file from 0, and why.
+/// A faulty access rule: its zero-based index among the peers or the client rules, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum HbaRuleFault {
     Peer(usize, String),
@@ -81,29 +84,30 @@ impl HbaRuleFault {
     }
 }
 
-/// What the server says of the configured rules.
+/// The result of validating the configured access rules with PostgreSQL.
 #[derive(Debug, Default)]
 pub(crate) struct AccessRuleVerdict {
     rules: HbaRuleSet,
     refused: Vec<HbaRuleFault>,
     unmatched: Vec<HbaRuleFault>,
-    /// Faults of the maps of user names, and of certificate and key.
+    /// Errors in the user name maps.
     pub maps: Vec<String>,
+    /// An error in the TLS certificate or key.
     pub tls: Option<String>,
 }
 
 impl AccessRuleVerdict {
-    /// Why the configured rules are not valid; a sentence each.
+    /// Returns one message for each rule that PostgreSQL rejects.
     pub(crate) fn rejection_messages(&self) -> Vec<String> {
         self.refused.iter().map(|fault| fault.describe(&self.rules)).collect()
     }
 
-    /// Rules that are valid, but match no login.
+    /// Returns one message for each rule that is valid but can match no login.
     pub(crate) fn unmatched_rule_messages(&self) -> Vec<String> {
         self.unmatched.iter().map(|fault| fault.describe(&self.rules)).collect()
     }
 
-    /// The refused rules of clients, by their places from 0, and why.
+    /// Returns the zero-based index and the reason for each rejected client rule.
     pub(crate) fn rejected_client_rules(&self) -> impl Iterator<Item = (usize, String)> + '_ {
         self.refused.iter().filter_map(|fault| match fault {
             HbaRuleFault::Client(at, why) => Some((*at, why.clone())),
@@ -111,7 +115,8 @@ impl AccessRuleVerdict {
         })
     }
 
-    /// What is left of the configured rules where there are no valid ones of before.
+    /// Returns the rules to use when no earlier valid rules exist: the accepted peers, and the
+    /// client rules before the first rejected one.
     fn usable_rules(&self) -> HbaRuleSet {
         let bad_peer = |at: usize| {
             self.refused.iter().any(|fault| matches!(fault, HbaRuleFault::Peer(of, _) if *of == at))
@@ -130,10 +135,10 @@ impl AccessRuleVerdict {
     }
 }
 
-/// Asks the server about the configured rules, the maps and the certificates.
+/// Validates the configured access rules, user name maps and certificates with PostgreSQL.
 ///
 /// # Errors
-/// When it could not be asked.
+/// When the validation cannot be run.
 pub(crate) async fn validate_rules(
     options: &PostgresOptions,
     programs: &Programs,
@@ -169,7 +174,8 @@ pub(crate) async fn validate_rules(
     })
 }
 
-/// Whose a line of the whole list is, counted from 1. Clients' lines are its last ones.
+/// Maps a one-based line number of the generated `pg_hba.conf` to the configured rule that produced
+/// it. The client rules are the last lines.
 fn fault_at_line(text: &str, rules: &HbaRuleSet, line: usize, why: String) -> HbaRuleFault {
     let before = text.lines().count() - rules.clients.len();
     if line > before {
@@ -187,8 +193,8 @@ fn last_valid_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join(LAST_VALID_FILE)
 }
 
-/// Decides which rules are in force, if that is not decided yet. A server that cannot be asked changes
-/// nothing: the configured ones are.
+/// Decides which rules are in effect, unless that is already decided. If validation cannot be run,
+/// the configured rules are used.
 pub(crate) async fn resolve_effective_rules(options: &PostgresOptions, programs: &Programs) {
     if options.access.validation().is_some() {
         return;
@@ -247,12 +253,13 @@ async fn choose_rules(
     }
 }
 
-/// Whether clients may be kept out, because there never were valid rules.
+/// Returns true if clients may be locked out, because the configured rules are invalid and no
+/// earlier valid rules exist.
 pub(crate) fn may_lock_out_clients(options: &PostgresOptions) -> bool {
     options.access.validation().is_some_and(|settled| settled.may_reject_clients)
 }
 
-/// Whether the rules in force are not the configured ones.
+/// Returns true if the rules in effect differ from the configured ones.
 pub(crate) fn uses_fallback_rules(options: &PostgresOptions) -> bool {
     options.access.validation().is_some_and(|settled| settled.replacement.is_some())
 }

@@ -1,5 +1,5 @@
-//! The declared maps of user names. They stand in `pg_ident.conf` behind the host's own lines, each with a
-//! mark.
+//! Writes the declared user name maps into `pg_ident.conf`. They follow the host's own lines, and
+//! each ends with a marker comment so that it can be replaced later.
 
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
@@ -7,19 +7,20 @@ use crate::postgres::pgdata::durable::{self, FileOwner};
 
 const DECLARED_MARKER: &str = " # declared in Regent";
 
-/// The lines as the file has them.
+/// Formats the declared maps as lines of `pg_ident.conf`.
 pub(crate) fn format_lines(maps: &[String]) -> String {
     maps.iter().map(|line| format!("{line}{DECLARED_MARKER}\n")).collect()
 }
 
-/// Writes the declared lines in the place of the former ones. Returns whether the file has changed.
+/// Replaces the previously declared lines in `pg_ident.conf`. Returns true if the file changed.
 pub(crate) fn write(
     options: &PostgresOptions,
     maps: &[String],
     owner: FileOwner,
 ) -> Result<bool, DiskError> {
     let path = options.data_dir.join("pg_ident.conf");
-    // A directory without Regent's file is not adopted, or is being replaced.
+    // A data directory without Regent's configuration file has not been adopted, or is being
+    // replaced.
     if !options.data_dir.join(crate::postgres::names::REGENT_CONF_FILE).is_file() {
         return Ok(false);
     }

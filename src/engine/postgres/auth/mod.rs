@@ -1,4 +1,4 @@
-//! Who may log in: `pg_hba.conf`, the passwords of Regent's roles, and TLS.
+//! Client authentication for PostgreSQL: `pg_hba.conf`, the passwords of Regent's roles, and TLS.
 
 pub(super) mod admit;
 pub(super) mod borrowed;

@@ -1,7 +1,9 @@
-//! Takes `plpgsql` out of the logins of the roles that an earlier release made.
+//! Removes `plpgsql` from `session_preload_libraries` of the roles that an earlier Regent release
+//! created.
 //!
-//! A server that such a release started has not loaded that library, so a minor upgrade would lock the roles
-//! out. Only a superuser may change the setting, and no option of a login overrides it for other roles.
+//! A server started by such a release has not preloaded that library, so a minor upgrade of
+//! PostgreSQL would lock these roles out. Only a superuser may change the setting, and other roles
+//! cannot override it with a connection option.
 
 use std::time::Duration;
 
@@ -17,12 +19,12 @@ use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Postgres {
-    /// Corrects the roles if this is an open primary, also when their logins fail already. Returns `false` if
-    /// they still need that. Without a socket the agent cannot correct them, and the next start protects
-    /// them.
+    /// Corrects the roles on a primary that accepts clients, even if their logins already fail.
+    /// Returns `false` if they still need correcting. Without a Unix socket the agent cannot
+    /// correct them, and the next server start protects them instead.
     ///
     /// # Errors
-    /// When the server does not answer, or refuses its first superuser.
+    /// When the server does not respond, or rejects its bootstrap superuser.
     pub async fn correct_old_roles(
         &self,
         postmaster: &dyn ServerProcess,
@@ -43,12 +45,14 @@ impl Postgres {
         if roles.is_empty() {
             return Ok(true);
         }
-        // D8: a closed primary takes no other write before that of its epoch.
+        // Under the promotion client lockout rule (D8), a new primary must write nothing before the
+        // first transaction of its epoch.
         if get(&row, "is_standby")? || link::accepts_clients(&self.options, by).await? != Some(true)
         {
             return Ok(false);
         }
-        // The standbys may be locked out, and a later primary repeats a change that was lost.
+        // Commit locally, because the standbys may be locked out. If the change is lost, a later
+        // primary repeats it.
         let mut sql = "BEGIN; SET LOCAL synchronous_commit = local;".to_owned();
         for role in &roles {
             sql += &format!(

@@ -1,4 +1,5 @@
-//! The passwords of Regent's roles, in libpq's format, in a file for the server's user alone.
+//! Reads and writes the passwords of Regent's roles in a libpq password file that only PostgreSQL's
+//! OS user can read.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -8,7 +9,7 @@ use crate::orders::{Secret, Secrets};
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
-/// The passwords of Regent's roles, if the file exists and is not blank.
+/// Reads the passwords of Regent's roles. Returns `None` if the file is missing or blank.
 pub(crate) fn read_if_present(path: &Path) -> Result<Option<Secrets>, DiskError> {
     if durable::read(path)?.is_none_or(|text| text.trim().is_empty()) {
         return Ok(None);
@@ -18,8 +19,8 @@ pub(crate) fn read_if_present(path: &Path) -> Result<Option<Secrets>, DiskError>
         .map_err(|_| overwrite_error(path, "is missing the password of one of Regent's roles"))
 }
 
-/// Writes the passwords, unless the file has them. It never replaces other ones: they may be the only copy
-/// that another service has.
+/// Writes the passwords unless the file already has them. Fails instead of overwriting different
+/// passwords, which may be another service's only copy.
 pub(crate) fn create(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskError> {
     let words = |it: &Secrets| [&it.agent, &it.replication, &it.rewind].map(|it| it.0.clone());
     match read_if_present(path)? {
@@ -36,7 +37,7 @@ fn overwrite_error(path: &Path, why: &str) -> DiskError {
     ))
 }
 
-/// Writes the passwords, synced. Other instances need the same file.
+/// Writes the passwords and syncs the file. The other instances need the same file.
 fn write(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskError> {
     let roles = [
         (AGENT_ROLE, &secrets.agent),
@@ -48,7 +49,7 @@ fn write(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskErr
     durable::write(path, &text, owner)
 }
 
-/// Writes the password of another role, in the place of its former one.
+/// Adds or replaces the password of one role.
 pub(crate) fn set_password(
     path: &Path,
     role: &str,
@@ -69,7 +70,7 @@ fn format_line(role: &str, secret: &Secret) -> String {
     format!("*:*:*:{role}:{word}\n")
 }
 
-/// The passwords of Regent's roles.
+/// Reads the passwords of Regent's roles.
 pub(crate) fn read(path: &Path) -> Result<Secrets, DiskError> {
     let of = |role| password(path, role);
     Ok(Secrets {
@@ -79,7 +80,8 @@ pub(crate) fn read(path: &Path) -> Result<Secrets, DiskError> {
     })
 }
 
-/// Makes `path` a private copy of `source`, unless that lacks one of Regent's roles.
+/// Copies `source` to a private file at `path`. Fails if `source` lacks the password of one of
+/// Regent's roles.
 pub(crate) fn copy(source: &Path, path: &Path, owner: FileOwner) -> Result<Secrets, DiskError> {
     let text = durable::read(source)?;
     let secrets = read(source)?;
@@ -92,7 +94,7 @@ pub(crate) fn copy(source: &Path, path: &Path, owner: FileOwner) -> Result<Secre
     Ok(secrets)
 }
 
-/// The password of one role.
+/// Reads the password of one role.
 pub(crate) fn password(path: &Path, role: &str) -> Result<Secret, DiskError> {
     let text = durable::read(path)?.unwrap_or_default();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -106,7 +108,7 @@ pub(crate) fn password(path: &Path, role: &str) -> Result<Secret, DiskError> {
     Err(DiskError::Unreadable { what: format!("the password of {role}"), path: path.to_owned() })
 }
 
-/// Splits at colons; a backslash takes the next character as it is.
+/// Splits a line at colons. A backslash escapes the next character.
 fn split(line: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut chars = line.chars();

@@ -1,9 +1,9 @@
-//! The access list: the one in use is either the closed one or the open one.
+//! Generates `pg_hba.conf` in two forms: the *open* form admits clients, and the *closed* form
+//! admits only Regent's own roles, each from the addresses that it needs.
 //!
-//! The closed list lets in only Regent's own roles, each only from where it has work to do. A
-//! rename replaces the file, so that the server never reads half of one. The file is never synced.
-//! It counts only while a server runs that was told to read it, and the closed list is written
-//! before each start.
+//! The file is replaced by a rename, so that the server never reads a partial file. It is never
+//! synced, because it matters only to a running server, and the closed form is written before every
+//! start.
 
 use crate::error::DiskError;
 use crate::facts::SyncCommitOverride;
@@ -12,7 +12,7 @@ use crate::postgres::options::{HbaRuleSet, PostgresOptions, SuperuserAccessPurpo
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
 impl SuperuserAccessPurpose {
-    /// The end of the lines that [`admit`] writes.
+    /// Returns the comment that ends each line written by [`admit`] for this purpose.
     const fn line_marker(self) -> &'static str {
         match self {
             Self::Upgrade => " # for an upgrade by Regent",
@@ -30,7 +30,7 @@ fn render_rejecting_clients(options: &PostgresOptions, rules: &HbaRuleSet) -> St
         crate::postgres::names::REWIND_ROLE,
     );
     let mut text = String::from("# Written by Regent; changes are lost.\n");
-    // The agent checks each database as a client meets it.
+    // The agent needs access to every database, to check each one as a client would.
     if options.socket_dir.is_some() {
         text +=
             &format!("local postgres {stream} scram-sha-256\nlocal all {agent} scram-sha-256\n");
@@ -41,24 +41,26 @@ fn render_rejecting_clients(options: &PostgresOptions, rules: &HbaRuleSet) -> St
         text += &format!("host replication {stream} {loopback} scram-sha-256\n");
     }
     if options.logical_wal {
-        // A logical slot belongs to a database, and a standby copies it from there. The agent of a site
-        // sets the gates in the application's database.
+        // A logical slot belongs to a database, and a standby copies the slot from there. In an
+        // active-active pair, the agent also sets the write gates in the application's database.
         text += &format!("host all {agent},{stream} 127.0.0.1/32 scram-sha-256\n");
         if options.socket_dir.is_some() {
             text += &format!("local all {agent},{stream} scram-sha-256\n");
         }
     }
-    // `samehost` has loopback in it, which is the agent's own way in above.
+    // A `samehost` peer includes loopback, but the agent's own logins match the loopback rules
+    // above first.
     let host = if options.tls.is_some() { "hostssl" } else { "host" };
     for peer in &rules.peers {
-        // The role that streams asks for the logical slots to synchronise, from version 17 on.
+        // From PostgreSQL 17 on, the replication role connects to `postgres` to synchronize logical
+        // slots.
         text += &format!("{host} postgres {rewind},{stream} {peer} scram-sha-256\n");
         text += &format!("{host} replication {stream} {peer} scram-sha-256\n");
     }
     text
 }
 
-/// The closed list, for the server of a staged copy.
+/// Returns the `pg_hba.conf` text that rejects all clients. Servers of staged copies use it.
 pub(crate) fn rules_rejecting_clients(options: &PostgresOptions) -> String {
     render_rejecting_clients(options, &HbaRuleSet::effective(options))
 }
@@ -72,7 +74,8 @@ fn peer_rule(purpose: SuperuserAccessPurpose, user: &str) -> String {
     format!("local all {} peer map=regent{}\n", quote_name(user), purpose.line_marker())
 }
 
-/// Keeps the rule of [`admit`] in the lists that a new start of the agent writes.
+/// Registers the rule of [`admit`] after an agent restart, so that it stays in the files that the
+/// agent writes.
 pub(crate) fn remember_admission(
     options: &PostgresOptions,
     purpose: SuperuserAccessPurpose,
@@ -81,9 +84,9 @@ pub(crate) fn remember_admission(
     options.shared.admitted.lock().insert(purpose, peer_rule(purpose, user));
 }
 
-/// Lets PostgreSQL's user of this host in as the superuser `user` over the socket, in the open and in the
-/// closed list; `None` ends that. For a repair `user` may also log in on loopback, with its password. Returns
-/// whether the list in use has changed.
+/// Lets PostgreSQL's OS user log in as the superuser `user` over the Unix socket, whether or not
+/// clients are admitted. `None` revokes that access. For a repair, `user` may also log in over
+/// loopback with its password. Returns true if a file changed.
 pub(crate) fn admit(
     options: &PostgresOptions,
     purpose: SuperuserAccessPurpose,
@@ -96,7 +99,8 @@ pub(crate) fn admit(
         nix::unistd::User::from_uid(uid).ok().flatten().map(|it| it.name).unwrap_or_default();
     let (mut rule, map) = match user {
         None => Default::default(),
-        // The rule hides the site's own ones for this role. Root can become PostgreSQL's user anyway.
+        // Map root too, because this rule hides the installation's own rules for the role. Root can
+        // become PostgreSQL's OS user anyway.
         Some(user) => (
             peer_rule(purpose, user),
             [&local, "root"]
@@ -124,8 +128,9 @@ pub(crate) fn admit(
     Ok(has_changed)
 }
 
-/// A name as `pg_hba.conf` wants it. A name that would mean something else there, or end the line,
-/// becomes `all`. These names are refused, so `all` refuses too many logins, but never too few.
+/// Quotes a name for `pg_hba.conf`. A name that would have a special meaning there, or end the
+/// line, becomes `all`. Such names occur in `reject` rules, so this rejects too many logins but
+/// never too few.
 fn quote_name(text: &str) -> String {
     match text {
         "" => "all".to_owned(),
@@ -142,13 +147,14 @@ fn render_admitting_clients(
     refused: &[SyncCommitOverride],
 ) -> String {
     let mut text = render_rejecting_clients(options, rules);
-    // A verification reads each database. The closed list stays as earlier releases wrote it.
+    // Data verification reads every database. These rules are only in the open form, so that the
+    // closed form stays as earlier releases wrote it.
     let host = if options.tls.is_some() { "hostssl" } else { "host" };
     text += &format!("host all {REWIND_ROLE} 127.0.0.1/32 scram-sha-256\n");
     for peer in &rules.peers {
         text += &format!("{host} all {REWIND_ROLE} {peer} scram-sha-256\n");
     }
-    // A client's line may be as wide as "all": it is not for Regent's roles.
+    // Reject Regent's roles here, because a client rule for "all" must not apply to them.
     let ours = format!(
         "{},{},{}",
         crate::postgres::names::AGENT_ROLE,
@@ -156,7 +162,8 @@ fn render_admitting_clients(
         crate::postgres::names::REWIND_ROLE
     );
     text += &format!("local all {ours} reject\nhost all {ours} all reject\n");
-    // No role has this name. A login with it tells the agent which list is in use.
+    // No role has this name. The agent attempts a login with it to learn which form of the file the
+    // server has loaded.
     text += &format!("host postgres {NONEXISTENT_ROLE} 127.0.0.1/32 scram-sha-256\n");
     for one in refused {
         let (database, role) = (quote_name(&one.database), quote_name(&one.role));
@@ -169,13 +176,14 @@ fn render_admitting_clients(
     text
 }
 
-/// The open list with these rules; the clients' ones are its last lines.
+/// Returns the `pg_hba.conf` text that admits clients under these rules. The client rules are the
+/// last lines.
 pub(crate) fn render_with_rules(options: &PostgresOptions, rules: &HbaRuleSet) -> String {
     render_admitting_clients(options, rules, &[])
 }
 
-/// The rules of a cluster that Regent lets go of: the same people get in from the same places, and
-/// the owner of the data by the socket.
+/// Returns the `pg_hba.conf` text for a cluster that Regent stops managing. It keeps the current
+/// access, and lets `postgres` log in over the Unix socket.
 pub(crate) fn render_unmanaged(options: &PostgresOptions) -> String {
     let first = "# Left by Regent, which does not manage this cluster any more.\n\
                  local all postgres peer\n";
@@ -185,8 +193,8 @@ pub(crate) fn render_unmanaged(options: &PostgresOptions) -> String {
     first.to_owned() + &lines.map(|line| format!("{line}\n")).collect::<String>()
 }
 
-/// Puts a list in use: the open one but for some, or the closed one. A line break in an option is
-/// refused.
+/// Writes `pg_hba.conf`. With `Some`, it admits clients except for the listed database and role
+/// pairs; with `None`, it rejects all clients. Fails if a configured rule contains a line break.
 pub(crate) fn install(
     options: &PostgresOptions,
     open: Option<&[SyncCommitOverride]>,
@@ -205,7 +213,7 @@ pub(crate) fn install(
     durable::write_unsynced(&options.data_dir.join(ACTIVE_HBA_FILE), &text, owner)
 }
 
-/// Whether the file in use is the closed list.
+/// Returns true if the `pg_hba.conf` on disk is the form that rejects all clients.
 pub(crate) fn rejects_clients(options: &PostgresOptions) -> Result<bool, DiskError> {
     let in_use = durable::read(&options.data_dir.join(ACTIVE_HBA_FILE))?;
     let purposes = [

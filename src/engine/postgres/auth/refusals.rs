@@ -1,7 +1,7 @@
-//! Refused logins of the roles that only the next role change needs.
+//! Tracks failed logins of the roles that are needed only at the next failover or switchover.
 //!
-//! Streams and held sessions outlive a changed password. Without fresh logins, a failover would be the first
-//! to notice one.
+//! Replication streams and open sessions survive a password change. Without periodic test logins, a
+//! wrong password would be noticed only during a failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,15 +15,17 @@ use crate::postgres::connection::link::{SessionPurpose, SqlSession};
 use crate::postgres::names::REPLICATION_ROLE;
 use crate::postgres::options::PostgresOptions;
 
-/// Between two logins of the role that streams.
+/// Interval between test logins of the replication role.
 const LOGIN_TEST_INTERVAL: Duration = Duration::from_secs(300);
-/// The same after a refusal.
+/// Interval between test logins after one was rejected.
 const LOGIN_RETRY_INTERVAL: Duration = Duration::from_secs(15);
-/// A refusal that no later login has confirmed is forgotten. A promoted standby pings no primary.
+/// A rejected login is forgotten after this time unless it recurs. For example, a promoted standby
+/// stops logging in to a primary.
 const REFUSAL_TTL: Duration = Duration::from_secs(90);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For each role: when it last tried to log in, and the server's words if it was refused.
+/// For each role, the time of its last login attempt and the server's error message if it was
+/// rejected.
 #[derive(Debug, Default)]
 pub(crate) struct LoginRefusals(Mutex<BTreeMap<&'static str, (Instant, Option<String>)>>);
 
@@ -36,7 +38,7 @@ impl LoginRefusals {
         self.0.lock().insert(role, (Instant::now(), refusal));
     }
 
-    /// Logs in to this instance as the role that streams, if that is due or `anew` asks for it.
+    /// Tests a login to this instance as the replication role, if a test is due or `anew` is true.
     pub(crate) async fn test_replication_login(&self, options: &PostgresOptions, anew: bool) {
         let is_due = self.0.lock().get(REPLICATION_ROLE).is_none_or(|(at, refusal)| {
             at.elapsed()
@@ -50,7 +52,7 @@ impl LoginRefusals {
         }
     }
 
-    /// One sentence for each refused role.
+    /// Returns one message for each role whose login was recently rejected.
     pub(crate) fn faults(&self) -> Vec<String> {
         let all = self.0.lock();
         let recent = all.iter().filter(|(_, (at, _))| at.elapsed() < REFUSAL_TTL);

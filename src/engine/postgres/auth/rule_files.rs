@@ -1,4 +1,5 @@
-//! Reads a `pg_hba.conf` or `pg_ident.conf` that Regent did not write, as PostgreSQL reads it.
+//! Parses a `pg_hba.conf` or `pg_ident.conf` that Regent did not write, following PostgreSQL's own
+//! syntax rules.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,23 +7,24 @@ use std::path::{Path, PathBuf};
 use crate::error::DiskError;
 use crate::postgres::pgdata::durable;
 
-/// PostgreSQL's own limit for files that include each other.
+/// PostgreSQL's limit on the nesting depth of included files.
 const MAX_DEPTH: u32 = 10;
-/// A directory whose files include it again would be read for ages within that depth.
+/// Limit on the total number of files. The depth limit alone would allow a huge number of reads if
+/// a directory's files include that directory again.
 const MAX_FILES: usize = 1_000;
-/// The first version that continues a line after a backslash.
+/// The first PostgreSQL version that continues a line after a backslash.
 const LINE_CONTINUATION_VERSION: u32 = 14;
 /// The first version with `include`, `include_if_exists` and `include_dir`.
 const INCLUDE_DIRECTIVE_VERSION: u32 = 16;
 
-/// One rule as its fields. A field keeps its quotes, because `"all"` is a name and `all` is a keyword.
+/// The fields of one rule. Quotes are kept, because `"all"` is a name and `all` is a keyword.
 pub(crate) type RuleFields = Vec<String>;
 
-/// The rules of a text.
+/// Parses the rules in `text`, without following include directives.
 pub(crate) fn parse_rules(text: &str, version: u32) -> Vec<RuleFields> {
     let (mut all, mut whole) = (Vec::new(), String::new());
     for line in text.lines().map(|line| line.trim_end_matches('\r')).chain([""]) {
-        // A backslash continues a comment or a quoted text too.
+        // A trailing backslash also continues a comment or a quoted string.
         match line.strip_suffix('\\').filter(|_| version >= LINE_CONTINUATION_VERSION) {
             Some(begun) => whole += begun,
             None => all.push(split_fields(&(std::mem::take(&mut whole) + line))),
@@ -37,7 +39,7 @@ fn split_fields(line: &str) -> RuleFields {
     for c in line.chars() {
         match c {
             '#' if !is_quoted => break,
-            // A list goes on after its comma.
+            // Whitespace after a comma does not end a list.
             ' ' | '\t' | '\r' if !is_quoted && field.ends_with(',') => {}
             ' ' | '\t' | '\r' if !is_quoted => all.push(std::mem::take(&mut field)),
             c => {
@@ -51,7 +53,7 @@ fn split_fields(line: &str) -> RuleFields {
     all
 }
 
-/// The rules of a file, with those of each included file in place of its directive.
+/// Reads the rules of a file, replacing each include directive with the included rules.
 pub(crate) fn read(file: &Path, version: u32) -> Result<Vec<RuleFields>, DiskError> {
     let (mut all, mut left) = (Vec::new(), MAX_FILES);
     read_recursive(file, version, (0, &mut left), &mut all)?;
@@ -82,7 +84,8 @@ fn read_recursive(
     Ok(())
 }
 
-/// The rule with the whole path of each `@file`. PostgreSQL looks for it in `dir`, beside the rule's file.
+/// Makes each `@file` reference in the rule absolute. PostgreSQL resolves such references relative
+/// to `dir`, the directory of the rule's file.
 pub(crate) fn with_absolute_paths(rule: RuleFields, dir: &Path) -> RuleFields {
     let item = |item: &str| match item.strip_prefix('@').filter(|name| !name.is_empty()) {
         Some(name) => {
@@ -98,15 +101,17 @@ pub(crate) fn with_absolute_paths(rule: RuleFields, dir: &Path) -> RuleFields {
     rule.into_iter().map(field).collect()
 }
 
-/// The method of a rule with its options, which follow the address and perhaps a mask.
+/// Returns the authentication method and its options, which follow the address and the optional
+/// netmask.
 pub(crate) fn method(rule: &RuleFields) -> &[String] {
     let is_local = rule.first().is_some_and(|kind| kind == "local");
     let has_mask = rule.get(4).is_some_and(|it| it.parse::<std::net::IpAddr>().is_ok());
     rule.get(if is_local { 3 } else { 4 + usize::from(has_mask) }..).unwrap_or_default()
 }
 
-/// Each rule of `old` that `new` keeps, with the first rule that only `new` puts before it. The first
-/// match decides, so such a pair can change a login, unless both rules have the same method or never meet.
+/// Pairs each rule that is in both `old` and `new` with the first rule that precedes it only in
+/// `new` and uses another method. The first matching rule decides, so such a pair can change how a
+/// login is authenticated.
 pub(crate) fn shadowed_rules<'r>(
     old: &[RuleFields],
     new: &'r [RuleFields],
@@ -128,7 +133,8 @@ pub(crate) fn shadowed_rules<'r>(
     new.iter().enumerate().filter_map(pair).collect()
 }
 
-/// The files that a directive in `file` names. `None`: the rule is no directive.
+/// Returns the files that an include directive in `file` refers to, or `None` if the rule is not
+/// such a directive.
 fn included_files(rule: &RuleFields, file: &Path) -> Option<Result<Vec<PathBuf>, DiskError>> {
     let [directive, name] = &rule[..] else { return None };
     let named = durable::parent(file).join(name.trim_matches('"').replace("\"\"", "\""));
@@ -148,8 +154,8 @@ fn included_files(rule: &RuleFields, file: &Path) -> Option<Result<Vec<PathBuf>,
     }
 }
 
-/// The text of a file for another directory. If it includes others, their rules stand in it, so that each
-/// clone of the data directory has them.
+/// Returns the file's text with all included rules inlined, so that it works in another directory
+/// and in every clone. Returns `None` if the file does not exist.
 pub(crate) fn read_with_includes_inlined(
     file: &Path,
     version: u32,

@@ -1,11 +1,10 @@
-//! SCRAM verifiers: those of Regent's own roles, and whether a stored one belongs to a password.
+//! Creates SCRAM verifiers for Regent's roles, and checks whether a stored verifier matches a
+//! password.
 //!
-//! A usual verifier has thousands of rounds. They slow down an attacker that guesses a password
-//! which a person chose. Regent's passwords are 256 random bits: no attacker guesses them at any
-//! speed.
-//!
-//! The rounds would only cost time. Each proof that needs a fresh session waits for them, and so
-//! does each standby that comes back to a new primary. So these verifiers have one round.
+//! A normal verifier uses thousands of iterations to slow down the guessing of human-chosen
+//! passwords. Regent's generated passwords have 256 random bits and cannot be guessed at any speed,
+//! so their verifiers use one iteration. More would only delay every check that needs a new
+//! session, and every standby that reconnects to a new primary.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sha2::{Digest, Sha256};
@@ -13,13 +12,15 @@ use sha2::{Digest, Sha256};
 use crate::orders::Secret;
 
 const SHA256_BLOCK_BYTES: usize = 64;
-/// A role can store its own verifier, and more rounds would keep the agent busy.
+/// Maximum iteration count that is checked. A role can store its own verifier, and a huge count
+/// would keep the agent busy.
 const MAX_ROUNDS: u32 = 1 << 20;
 
-/// The hexadecimal digits of a [`Secret::random`]: a shorter one was put into the file by people.
+/// Length of a [`Secret::random`] in hexadecimal digits. A shorter password was chosen by an
+/// operator.
 const RANDOM_PASSWORD_LEN: usize = 64;
 
-/// What a server keeps of the password of one of Regent's roles.
+/// Returns the SCRAM verifier to store for the password of one of Regent's roles.
 pub(crate) fn verifier(secret: &Secret) -> String {
     match secret.0.len() < RANDOM_PASSWORD_LEN {
         true => standard_verifier(secret),
@@ -27,18 +28,19 @@ pub(crate) fn verifier(secret: &Secret) -> String {
     }
 }
 
-/// Of a password that people may have chosen: with as many rounds as usual.
+/// Returns a verifier with the normal iteration count, for a password that a person may have
+/// chosen.
 pub(crate) fn standard_verifier(secret: &Secret) -> String {
     postgres_protocol::password::scram_sha_256(secret.0.as_bytes())
 }
 
-/// Whether `stored`, as `pg_authid` has it, is a verifier of this password.
+/// Returns true if `stored`, a value from `pg_authid`, is a verifier of this password.
 pub(crate) fn matches_password(stored: &str, secret: &Secret) -> bool {
     let again = || {
         let (rounds, rest) = stored.strip_prefix("SCRAM-SHA-256$")?.split_once(':')?;
         let salt = BASE64_STANDARD.decode(rest.split_once('$')?.0).ok()?;
         let rounds = rounds.parse().ok().filter(|it| *it <= MAX_ROUNDS)?;
-        // PostgreSQL takes a password as it is if SASLprep refuses it.
+        // PostgreSQL uses the raw password if SASLprep rejects it.
         let prepared = stringprep::saslprep(&secret.0);
         Some(derive(prepared.as_deref().unwrap_or(&secret.0), &salt, rounds))
     };
@@ -49,7 +51,7 @@ fn single_round_verifier(secret: &Secret, salt: [u8; 16]) -> String {
     derive(&secret.0, &salt, 1)
 }
 
-/// RFC 5802, with the first block of PBKDF2.
+/// Derives a SCRAM-SHA-256 verifier as in RFC 5802, using the first block of PBKDF2.
 fn derive(password: &str, salt: &[u8], rounds: u32) -> String {
     let mut round = hmac(password.as_bytes(), &[salt, &1u32.to_be_bytes()].concat());
     let mut salted = round;
@@ -63,7 +65,7 @@ fn derive(password: &str, salt: &[u8], rounds: u32) -> String {
     format!("SCRAM-SHA-256${rounds}:{salt}${stored}:{server}")
 }
 
-/// RFC 2104.
+/// Computes HMAC-SHA-256 as in RFC 2104.
 fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
     let mut padded = [0u8; SHA256_BLOCK_BYTES];
     match key.len() > SHA256_BLOCK_BYTES {

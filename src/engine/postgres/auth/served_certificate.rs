@@ -1,4 +1,5 @@
-//! The certificate that the server really serves. PostgreSQL reads a renewed file only at a reload.
+//! Finds out which TLS certificate PostgreSQL is actually serving, and reloads the server after a
+//! renewal. PostgreSQL reads a renewed certificate file only on a reload.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,7 +21,8 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::replication::protocol::SSL_REQUEST;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The certificate comes first.
+/// Query for the server's TLS file names, with the certificate first, and for the server's start
+/// time.
 const TLS_FILES_SQL: &str =
     "SELECT ARRAY[current_setting('ssl_cert_file'), current_setting('ssl_key_file'),
   current_setting('ssl_ca_file'), current_setting('ssl_crl_file')] AS files,
@@ -41,12 +43,12 @@ async fn fetch_certificate(port: u16) -> io::Result<Vec<u8>> {
 }
 
 impl Postgres {
-    /// The certificate that the server serves, after a reload if one of its files for TLS has changed since
-    /// the `last` look. `None`: the server has no TLS. While nothing changes, this costs one small
-    /// question.
+    /// Returns the certificate that the server presents, or `None` if TLS is off. First reloads the
+    /// server if a TLS file has changed since the `last` check. If nothing has changed, this costs
+    /// one small query.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// When the server does not respond.
     pub async fn served(
         &self,
         last: Option<&ServedCertificate>,

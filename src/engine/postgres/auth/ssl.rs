@@ -1,8 +1,9 @@
-//! TLS between instances: the certificate of a server, and the authorities that the others trust.
+//! TLS between instances: each server's certificate, and the certificate authorities that the
+//! others trust.
 //!
-//! There is only one way, the one that proves the server's identity. Each server has a certificate
-//! that names its host. Each instance that connects checks authority and name (`verify-full`).
-//! Sessions of the agent with its own server use loopback and need no TLS.
+//! The only supported mode is `verify-full`: each server has a certificate for its host name, and a
+//! connecting instance checks both the authority and the name. The agent connects to its own server
+//! over loopback, which needs no TLS.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,41 +21,43 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::error::DiskError;
 
-/// Files of one instance, in PEM.
+/// The TLS files of one instance, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostgresTlsFiles {
-    /// The server's certificate chain; it names the host that the instance is declared with.
+    /// The server's certificate chain. It must be valid for the instance's declared host.
     pub cert: PathBuf,
-    /// Its private key, for the server's user alone.
+    /// The server's private key, readable only by PostgreSQL's OS user.
     pub key: PathBuf,
-    /// Authorities of the other instances' certificates.
+    /// The certificate authorities that signed the other instances' certificates.
     pub ca: PathBuf,
 }
 
 impl PostgresTlsFiles {
-    /// What a connection string says of it, with a blank before it.
+    /// Returns the TLS parameters for a libpq connection string, with a leading space.
     pub(crate) fn conninfo_params(&self) -> String {
         verify_full_params(&self.ca)
     }
 
-    /// Makes sessions that trust these authorities. Each call reads the file: it may be replaced.
+    /// Returns a connector that trusts the authorities in `ca`. The file is read on each call,
+    /// because it may be replaced.
     pub(crate) fn connector(&self) -> Result<VerifyingConnector, DiskError> {
         VerifyingConnector::trusting(&self.ca)
     }
 }
 
-/// The words by which libpq checks a certificate against these authorities, with a blank before them.
+/// Returns the libpq connection parameters that verify a server against the authorities in `ca`,
+/// with a leading space.
 pub(crate) fn verify_full_params(ca: &Path) -> String {
     let ca = crate::postgres::config::quoting::conn_value(&ca.to_string_lossy());
     format!(" sslmode=verify-full sslrootcert={ca}")
 }
 
-/// Makes sessions with servers that must prove their identity.
+/// A TLS connector for `tokio_postgres` that verifies the server's certificate.
 #[derive(Clone)]
 pub(crate) struct VerifyingConnector(TlsConnector);
 
 impl VerifyingConnector {
-    /// Trusts the authorities in this file.
+    /// Creates a connector that trusts the certificate authorities in the file `ca`.
     pub(crate) fn trusting(ca: &Path) -> Result<Self, DiskError> {
         let bad = |what: &str| DiskError::Unreadable { what: what.to_owned(), path: ca.to_owned() };
         let mut roots = RootCertStore::empty();
@@ -80,10 +83,10 @@ impl VerifyingConnector {
     }
 }
 
-/// A session's bytes.
+/// The TLS stream of a PostgreSQL connection.
 pub(crate) struct PgTlsStream<S>(Wrapped<S>);
 
-/// One handshake.
+/// A pending TLS handshake with one server.
 pub(crate) struct PgTlsHandshake(TlsConnector, ServerName<'static>);
 
 type HandshakeFuture<S> = Pin<Box<dyn Future<Output = io::Result<PgTlsStream<S>>> + Send>>;
@@ -111,7 +114,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for PgTls
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for PgTlsStream<S> {
     fn channel_binding(&self) -> ChannelBinding {
-        // The certificate is checked against name and authority: that is what ties the session.
+        // Channel binding is not used, because the certificate's name and authority are verified.
         ChannelBinding::none()
     }
 }

@@ -1,5 +1,6 @@
-//! TLS without a check of the server's certificate. It serves to read that certificate, and to reach an
-//! outside primary as libpq does by default. It must never connect two instances.
+//! A TLS connector that does not verify the server's certificate. It is used to read that
+//! certificate, and to connect to an external primary as libpq does by default. It must never be
+//! used between instances, because it does not authenticate the server.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tokio_rustls::rustls::client::danger::{
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
 
-/// Accepts each certificate.
+/// A certificate verifier that accepts every certificate.
 #[derive(Debug)]
 struct AcceptAnyCertificate;
 

@@ -1,8 +1,10 @@
-//! D21: a clone has all WAL that the primary had when the clone began.
+//! Enforces the clone freshness rule (D21): a clone contains all WAL that the primary had when the
+//! clone began.
 //!
-//! The instance may have acknowledged commits that no other standby has. A clone without them would give a
-//! receipt that hides their loss. So the primary writes a checkpoint, and the clone's control file must name
-//! that checkpoint or a later one. PostgreSQL never opens a cluster before it has replayed that far.
+//! The instance being replaced may have acknowledged commits that no other standby has. A clone
+//! without them would send a fence acknowledgement that hides their loss. So the primary writes a
+//! checkpoint, and the clone's control file must show that checkpoint or a later one. PostgreSQL
+//! never accepts connections before it has replayed that far.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,12 +27,13 @@ use crate::postgres::wal::{checkpoint, switch_wal};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(900);
-/// A standby that needs longer to replay the mark is no source.
+/// A standby that takes longer than this to replay the checkpoint is not used as a clone source.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(15);
-/// After a shorter clone, `wal_keep_size` keeps enough WAL.
+/// WAL is reserved only for a clone that takes at least this long. For a shorter one,
+/// `wal_keep_size` retains enough.
 const LONG_CLONE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// A checkpoint of the primary.
+/// A checkpoint of the primary that a clone must contain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CloneCheckpoint {
     system: u64,
@@ -44,7 +47,7 @@ fn clone_error(why: &str) -> RebuildError {
 }
 
 impl CloneCheckpoint {
-    /// The primary's newest checkpoint, which may be old.
+    /// Reads the primary's latest checkpoint, which may be old.
     pub async fn read(link: &SqlSession) -> Result<Self, SqlError> {
         let sql = "SELECT system_identifier, timeline_id, checkpoint_lsn, bytes_per_wal_segment
             FROM pg_control_system(), pg_control_checkpoint(), pg_control_init()";
@@ -58,7 +61,8 @@ impl CloneCheckpoint {
         })
     }
 
-    /// Lets the primary leave the segment of its fork (D16), and write a checkpoint.
+    /// Makes the primary write a new checkpoint. First it switches away from the WAL segment in
+    /// which its timeline began, for the timeline divergence rule (D16).
     pub async fn write(
         options: &PostgresOptions,
         primary: &SourceServer,
@@ -78,7 +82,7 @@ impl CloneCheckpoint {
         }
     }
 
-    /// Fails unless the cluster in `dir` has reached this mark.
+    /// Fails unless the cluster in `dir` has reached this checkpoint on the same timeline.
     pub async fn ensure_reached(self, dir: &Path, programs: &Programs) -> Result<(), RebuildError> {
         let found = pg_control::read(dir, programs).await?;
         let is_same_line =
@@ -93,7 +97,8 @@ impl CloneCheckpoint {
     }
 }
 
-/// Writes a mark, and waits until `standby` has replayed it. Its base backup then begins there.
+/// Writes a checkpoint on the primary and waits until `standby` has replayed it, so that a base
+/// backup of the standby begins there.
 pub(super) async fn checkpoint_and_await_replay(
     options: &PostgresOptions,
     primary: &SourceServer,
@@ -125,8 +130,9 @@ pub(super) async fn checkpoint_and_await_replay(
     Ok(mark)
 }
 
-/// Lets the instance's slot keep the primary's WAL from its last checkpoint on. A slot has a position only
-/// after its first stream, and a large clone syncs and replays for long before that.
+/// Makes the instance's replication slot retain the primary's WAL from the last checkpoint on. A
+/// slot normally has no position until it first streams, and a large clone spends a long time
+/// syncing and replaying before that.
 pub(crate) async fn reserve_wal(options: &PostgresOptions, order: &CloneRequest, begun: Instant) {
     if order.instance.is_empty() || begun.elapsed() < LONG_CLONE_THRESHOLD {
         return;

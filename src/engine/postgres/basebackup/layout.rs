@@ -1,9 +1,9 @@
-//! Where the parts of a copy go: data directory, WAL, tablespaces.
+//! Chooses where a clone puts its data directory, WAL and tablespaces.
 //!
-//! The copy is made beside the data directory, and takes its name at the end. A mount point cannot be
-//! renamed, so there the copy is made inside, and its files are moved up. WAL and tablespaces outside of the
-//! data directory keep their disks: a copy gets new directories there, with a number in their names, and the
-//! links lead to these.
+//! The clone is built next to the data directory and renamed at the end. A mount point cannot be
+//! renamed, so there the clone is built in a subdirectory and its files are moved up. WAL and
+//! tablespaces outside the data directory stay on their disks: the clone gets new numbered
+//! directories there, and its symlinks point to them.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -24,23 +24,25 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::pg_control;
 
-/// Between the name of a directory and the number of the copy.
+/// Separator between a directory's name and the number of the clone.
 const CLONE_NUMBER_SEPARATOR: &str = ".regent-";
-/// Directories that copies were given outside of the data directory: they are this instance's to remove.
+/// File in the state directory that lists the directories given to clones outside the data
+/// directory. This instance may remove them.
 const DIRECTORY_LIST_FILE: &str = "directories";
 
-/// The directories of one copy.
+/// The target directories of one clone.
 #[derive(Debug, Default)]
 pub(crate) struct CloneLayout {
     pub staging_dir: PathBuf,
-    /// The data directory stays, and gets other files.
+    /// True if the clone is built inside the data directory, because that directory cannot be
+    /// renamed.
     pub is_inside_data_dir: bool,
     pub wal: Option<PathBuf>,
-    /// Where the source has a tablespace, and where this copy has it.
+    /// For each tablespace, its path on the source and its path in this clone.
     pub tablespaces: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Whether a new directory can be made beside `dir`, on the same disk.
+/// Returns true if a new directory can be created next to `dir`, on the same file system.
 pub(crate) fn can_create_sibling(dir: &Path, owner: FileOwner) -> bool {
     let probe = sibling_path(dir, ".regent-probe");
     let made = !is_mount(dir) && durable::make_dir(&probe, owner).is_ok();
@@ -50,7 +52,8 @@ pub(crate) fn can_create_sibling(dir: &Path, owner: FileOwner) -> bool {
     made
 }
 
-/// Why the kernel would refuse to rename a directory that exists; `None`: nothing is known against it.
+/// Returns the reason why the kernel would refuse to rename an existing directory, or `None` if no
+/// obstacle is known.
 pub(crate) fn rename_blocker(dir: &Path) -> Option<String> {
     let stat_path = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
     let parent = durable::parent(dir);
@@ -72,7 +75,7 @@ pub(crate) fn rename_blocker(dir: &Path) -> Option<String> {
     Some(format!("{} cannot be renamed: {why}", dir.display()))
 }
 
-/// A directory without the number of a copy.
+/// Returns the path without its clone number suffix.
 fn without_clone_number(dir: &Path) -> PathBuf {
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     match name.rsplit_once(CLONE_NUMBER_SEPARATOR) {
@@ -83,7 +86,7 @@ fn without_clone_number(dir: &Path) -> PathBuf {
     }
 }
 
-/// The first of `dir`, `dir.regent-1`, ... that has no files.
+/// Returns the first of `dir`, `dir.regent-1`, ... that is missing or empty.
 fn first_unused_dir(dir: &Path) -> Result<PathBuf, DiskError> {
     let plain = without_clone_number(dir);
     let is_free = |dir: &Path| match fs::read_dir(dir) {
@@ -101,8 +104,9 @@ fn first_unused_dir(dir: &Path) -> Result<PathBuf, DiskError> {
     Ok(dir)
 }
 
-/// The tablespaces of a source that names none: those that the host's file maps, and those of earlier copies.
-/// `pg_basebackup` puts any other one at the source's path.
+/// Guesses the tablespaces of a source that cannot report them, from the host's configured mappings
+/// and from earlier clones. `pg_basebackup` puts any other tablespace at the same path as on the
+/// source.
 pub(super) fn known_tablespaces(options: &PostgresOptions) -> Vec<SourceTablespace> {
     let dir = options.data_dir.join("pg_tblspc");
     let linked = durable::list_dir(&dir).unwrap_or_default().into_iter();
@@ -144,7 +148,8 @@ fn save_recorded_dirs(
     )
 }
 
-/// Where the WAL of a new data directory goes, if that is outside of it.
+/// Returns the WAL directory for a new data directory, or `None` if the WAL stays inside the data
+/// directory.
 fn wal_dir(options: &PostgresOptions) -> Result<Option<PathBuf>, DiskError> {
     let Some(dir) = host_files::wal_link_target(options)?.or_else(|| options.wal_dir.clone())
     else {
@@ -154,7 +159,8 @@ fn wal_dir(options: &PostgresOptions) -> Result<Option<PathBuf>, DiskError> {
     first_unused_dir(&if is_mount(&dir) { dir.join("wal") } else { dir }).map(Some)
 }
 
-/// The same for a new cluster: makes the directory, and records it.
+/// Creates and records the separate WAL directory for a new cluster. Returns `None` if the WAL
+/// stays inside the data directory.
 pub(crate) fn create_initial_wal_dir(
     options: &PostgresOptions,
     owner: FileOwner,
@@ -168,8 +174,8 @@ pub(crate) fn create_initial_wal_dir(
 }
 
 impl CloneLayout {
-    /// Chooses and makes the directories. Those outside are recorded before they are made. `reuses`: the
-    /// files of an earlier attempt stay.
+    /// Chooses and creates the clone's directories. Those outside the data directory are recorded
+    /// before they are created. If `reuses` is true, the files of an earlier attempt are kept.
     pub(super) fn create(
         options: &PostgresOptions,
         origin: &CloneSourceInfo,
@@ -190,7 +196,8 @@ impl CloneLayout {
             remove_tree(&layout.staging_dir)?;
         }
         let mut outside = recorded_dirs(options)?;
-        // WAL that this data directory links to belongs to this instance alone.
+        // The WAL directory that this data directory links to belongs only to this instance, so
+        // record it for later removal.
         outside.extend(host_files::wal_link_target(options)?);
         layout.wal = wal_dir(options)?;
         for SourceTablespace { name, location, .. } in &origin.tablespaces {
@@ -223,14 +230,15 @@ impl CloneLayout {
         Ok(layout)
     }
 
-    /// The directories that the copy fills, without that of the WAL.
+    /// Returns the directories that the clone fills, except a separate WAL directory.
     pub(super) fn dirs(&self) -> Vec<PathBuf> {
         let spaces = self.tablespaces.iter().map(|(_, here)| here.clone());
         [self.staging_dir.clone()].into_iter().chain(spaces).collect()
     }
 }
 
-/// PostgreSQL wants its directory for itself. A new file system belongs to root, and all may read it.
+/// Sets the owner and mode that PostgreSQL requires on a data directory. The root of a new file
+/// system belongs to root and is world-readable.
 pub(crate) fn fix_mount_permissions(dir: &Path, owner: FileOwner) -> Result<(), DiskError> {
     use std::os::unix::fs::PermissionsExt;
     let meta = fs::metadata(dir).map_err(io_error_at("inspect", dir))?;
@@ -246,8 +254,9 @@ pub(crate) fn fix_mount_permissions(dir: &Path, owner: FileOwner) -> Result<(), 
     }
 }
 
-/// `mkfs` gives `lost+found` to root alone, and each base backup fails at a directory that it cannot read.
-/// An agent that may not change the owner removes the empty directory, which `fsck` makes again.
+/// Makes `lost+found` readable by PostgreSQL. `mkfs` restricts it to root, and a base backup fails
+/// on an unreadable directory. If the agent cannot change the owner, it removes the empty
+/// directory, which `fsck` recreates.
 pub(crate) fn fix_lost_and_found(dir: &Path, owner: FileOwner) {
     let lost = dir.join(LOST_AND_FOUND);
     let uid = owner.map_or(rustix::process::geteuid().as_raw(), |(uid, _)| uid);
@@ -272,7 +281,7 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Where the links of a data directory lead: its WAL and its tablespaces.
+/// Returns the targets of a data directory's WAL and tablespace symlinks.
 fn link_targets(dir: &Path) -> Vec<PathBuf> {
     let spaces = dir.join("pg_tblspc");
     let names = durable::list_dir(&spaces).unwrap_or_default();
@@ -287,7 +296,8 @@ fn canonical_path(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-/// The links of all clusters in and beside the data directory, also of those that operators have put there.
+/// Returns the symlink targets of all clusters in and next to the data directory, including copies
+/// that operators have put there.
 fn all_link_targets(options: &PostgresOptions, except: Option<&Path>) -> Vec<PathBuf> {
     let (dir, parent) = (&options.data_dir, durable::parent(&options.data_dir));
     let mut homes = vec![dir.clone(), dir.join(OUTDATED_SUBDIR), dir.join(CLONE_SUBDIR)];
@@ -303,8 +313,9 @@ fn all_link_targets(options: &PostgresOptions, except: Option<&Path>) -> Vec<Pat
         .collect()
 }
 
-/// Clears the directories outside that copies were given and no copy here links to any more. A tablespace
-/// that PostgreSQL made is left: on a host with several instances it may be another one's.
+/// Clears the recorded WAL and tablespace directories that no local cluster links to any more. A
+/// tablespace directory that PostgreSQL created is left alone, because it may belong to another
+/// instance on this host.
 pub(crate) fn remove_unlinked_dirs(
     options: &PostgresOptions,
     owner: FileOwner,
@@ -317,7 +328,8 @@ pub(crate) fn remove_unlinked_dirs(
     save_recorded_dirs(options, &stay, owner)
 }
 
-/// Removes a recorded cluster that lies beside the data directory, and the WAL that it alone links to.
+/// Removes a recorded cluster next to the data directory, and its WAL directory if no other cluster
+/// links to that.
 pub(crate) fn remove_sibling_cluster(
     options: &PostgresOptions,
     dir: &Path,
@@ -332,8 +344,8 @@ pub(crate) fn remove_sibling_cluster(
     owned::remove_cluster(options, dir, owner)
 }
 
-/// Removes the WAL in a directory, and the tablespace of that major version. Then removes the directory if
-/// it is empty.
+/// Removes the WAL files in a directory and the tablespace data of the given major version. Then
+/// removes the directory if it is empty.
 fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
     let space = version.map(|version| format!("PG_{version}_"));
     let is_ours =
@@ -346,7 +358,8 @@ fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Removes what an interrupted copy left inside of a data directory: other instances would copy it.
+/// Removes the leftovers of an interrupted clone from a data directory, because other instances
+/// would copy them.
 pub(crate) fn remove_unfinished(dir: &Path) -> Result<(), DiskError> {
     [CLONE_SUBDIR, OUTDATED_SUBDIR].iter().try_for_each(|name| remove_tree(&dir.join(name)))
 }

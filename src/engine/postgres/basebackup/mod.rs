@@ -1,19 +1,21 @@
-//! A new copy of the whole cluster, complete before it takes the place of the old one.
+//! Clones a whole PostgreSQL cluster, and replaces the data directory only when the clone is
+//! complete.
 //!
-//! | file | what it has |
+//! | module | purpose |
 //! |---|---|
-//! | `origin` | the source's sizes and tablespaces |
-//! | `layout` | where the parts of the copy go, and which of them can be removed again |
-//! | `owned` | which directories and files Regent may remove |
-//! | `swap` | the copy takes the place of the data directory |
-//! | `mark` | the position of the primary that a clone from another source must reach |
-//! | `watch` | progress, stalls and the rate of the program that copies |
-//! | `writeback` | the copy reaches its disk steadily |
-//! | `removal` | old files leave it steadily |
+//! | `origin` | measures the source's size and lists its tablespaces |
+//! | `layout` | chooses the clone's directories, and removes unused ones |
+//! | `owned` | tracks which directories and files Regent may remove |
+//! | `swap` | replaces the data directory with the clone |
+//! | `mark` | the primary's checkpoint that a clone from another source must contain |
+//! | `watch` | reports progress, detects stalls and limits the copy rate |
+//! | `writeback` | flushes the clone to disk gradually |
+//! | `removal` | deletes old files gradually |
 //!
-//! The old directory is untouched until the swap, so an interrupted copy costs nothing but time. It is kept
-//! if it may have data that the source lacks. [`regent_core::agent::room`] says when it has to go first,
-//! because the disk has no room for both.
+//! The old directory is untouched until the swap, so an interrupted clone costs only time. It is
+//! kept afterwards if it may have data that the source lacks, unless the clone had to be built
+//! inside it. [`regent_core::agent::room`] decides when it must be deleted first because the disk
+//! cannot hold both.
 
 pub(super) mod freshness;
 pub(super) mod layout;
@@ -50,13 +52,15 @@ use layout::CloneLayout;
 use origin::{CloneSourceInfo, list_tablespaces};
 use paths::{bytes_below, io_error_at, is_non_data_entry};
 
-/// Terabytes take hours; beyond this it hangs.
+/// Time after which a clone is considered hung. It is long because copying terabytes takes hours.
 const CLONE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Room that a copy needs beside its files: WAL that is written meanwhile, and the file system's own.
+/// Free space that a clone needs beyond its files, for WAL written meanwhile and for file system
+/// overhead.
 const SPARE_BYTES: u64 = 64 << 20;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The room on the disk of `path`, or of its nearest directory that exists.
+/// Returns the device id and the free bytes of the file system that holds `path`, or its nearest
+/// existing ancestor.
 pub(super) fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), DiskError> {
     let there = path.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("/"));
     let meta = fs::metadata(there).map_err(io_error_at("inspect", there))?;
@@ -65,8 +69,8 @@ pub(super) fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), DiskError
     Ok((meta.dev(), stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
-/// Makes sure that each disk has room for its parts of the copy. Removes outdated data where that is needed
-/// and allowed.
+/// Checks that each disk has enough free space for its part of the clone. Deletes the outdated data
+/// if that is necessary and allowed.
 fn ensure_free_space(
     options: &PostgresOptions,
     layout: &CloneLayout,
@@ -79,8 +83,8 @@ fn ensure_free_space(
     parts.push((layout.wal.as_ref().unwrap_or(&layout.staging_dir), 0));
     parts.extend(spaces.map(|((_, here), space)| (here, space.bytes)));
     for removed in [false, true] {
-        // The source's WAL grows while this standby is away. Once the old data is gone, that estimate must
-        // not refuse a clone whose files fit.
+        // The source's WAL grows while this standby is down. Once the old data is deleted, leave
+        // the WAL out of the estimate, so that a clone whose files fit is not refused.
         let is_bare = marker::interrupted(options)?.is_some_and(|it| it == "clone");
         let (spare, wal) = if is_bare { (0, 0) } else { (SPARE_BYTES, origin.wal_bytes) };
         parts[0].1 = origin.base_bytes.saturating_sub(bytes_below(&layout.staging_dir)) + spare;
@@ -152,14 +156,15 @@ fn ensure_free_space(
     Ok(())
 }
 
-/// Whether the directory here may have data that the source lacks. Its WAL from there on is kept aside.
+/// Returns true if the local data directory may contain data that the source lacks. If the point of
+/// divergence can be checked, also saves the local WAL from that point on.
 async fn may_have_unique_data(
     pg: &Postgres,
     line: Option<&SourceTimeline>,
 ) -> Result<bool, RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     if !matches!(pg_control::data_version(&options.data_dir), Ok(Some(_))) {
-        // Nobody can tell what a damaged cluster holds.
+        // The content of a damaged cluster is unknown, so assume that it has such data.
         return Ok(options.data_dir.join("base").exists());
     }
     let Some(line) = line.filter(|_| matches!(marker::interrupted(options), Ok(None))) else {
@@ -180,7 +185,7 @@ async fn may_have_unique_data(
     Ok(true)
 }
 
-/// The arguments of `pg_basebackup`.
+/// Builds the command-line arguments for `pg_basebackup`.
 fn arguments(
     options: &PostgresOptions,
     version: u32,
@@ -190,7 +195,8 @@ fn arguments(
     let (user, tls) = managed::replication_login(options, &source.host, source.port);
     let outside = options.external_source_at(&source.host, source.port);
     let name = outside.map(|it| format!(" application_name={}", quoting::conn_value(&it.stream)));
-    // No password in it: that comes from the passfile. A connection that was cut ends within a minute.
+    // The password comes from the passfile. The keepalive settings end a broken connection within a
+    // minute.
     let server = format!(
         "host={} port={} user={user} connect_timeout=15 keepalives_idle=10 \
          keepalives_interval=5 keepalives_count=6 tcp_user_timeout=60000{tls}{}{}",
@@ -258,7 +264,8 @@ async fn run(
         let entries = dirs.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
         let bytes =
             entries.filter(|it| it.file_name() != "pg_wal").map(|it| bytes_below(&it.path())).sum();
-        // The WAL's stream goes on while that of the files hangs. The control file comes last.
+        // Count WAL as progress only after the control file, which is copied last. The WAL stream
+        // continues even if the file copy hangs.
         let is_last = new.join("global/pg_control").exists();
         (bytes, bytes + if is_last { bytes_below(&new.join("pg_wal")) } else { 0 })
     };
@@ -271,27 +278,30 @@ async fn run(
     if ended.ok { Ok(()) } else { Err(ended.failure("pg_basebackup").into()) }
 }
 
-/// A clone that has its directories.
+/// A clone whose target directories have been created.
 pub(super) struct PreparedClone {
     pub layout: CloneLayout,
-    /// The bytes of the source, without its WAL.
+    /// Size of the source in bytes, excluding WAL.
     total_bytes: u64,
-    /// The old directory may have data that the source lacks.
+    /// True if the old directory may contain data that the source lacks, and must be kept.
     keep_old_data: bool,
     has_files: bool,
-    /// The files that replace those of the source; `None`: the source is the primary.
+    /// The primary's files, which replace those copied from the source. `None` if the source is the
+    /// primary.
     primary_files: Option<PrimaryFiles>,
 }
 
-/// A standby as the source of a base backup.
+/// A standby that serves as the source of a base backup.
 pub(super) struct StandbySource<'s> {
     source: &'s SourceServer,
-    /// The checkpoint that the clone must reach; `None`: a declared source need not prove that (D21).
+    /// The checkpoint that the clone must contain under the clone freshness rule (D21). `None` for
+    /// a declared clone source, which is exempt.
     mark: Option<CloneCheckpoint>,
     primary_files: PrimaryFiles,
 }
 
-/// Checks the data directory, and makes room beside it. `reuses`: the method can use files that are there.
+/// Checks that the data directory may be replaced, creates the clone's directories, and ensures
+/// enough free space. `reuses` is true if the clone method can reuse existing files.
 pub(super) async fn prepare_clone(
     pg: &Postgres,
     order: &CloneRequest,
@@ -321,7 +331,8 @@ pub(super) async fn prepare_clone(
     Ok(PreparedClone { layout, total_bytes, keep_old_data, has_files, primary_files })
 }
 
-/// A base backup of a standby; `None`: that standby does not keep up with the primary.
+/// Clones from a standby. Returns `None` if that standby is unusable, for example because it lags
+/// behind the primary.
 pub(super) async fn clone_from_standby(
     pg: &Postgres,
     order: &CloneRequest,
@@ -334,7 +345,8 @@ pub(super) async fn clone_from_standby(
     }
 }
 
-/// A base backup of a standby with `clone_source = true`; `None`: the primary's files cannot be read.
+/// Clones from a standby that is declared with `clone_source = true`. Returns `None` if the
+/// primary's files cannot be read.
 pub(super) async fn clone_from_declared_source(
     pg: &Postgres,
     order: &CloneRequest,
@@ -374,7 +386,7 @@ fn skip_source(
     None
 }
 
-/// A base backup of the primary, or of a standby.
+/// Clones with `pg_basebackup` from `standby`, or from the primary if `standby` is `None`.
 pub(super) async fn copy(
     pg: &Postgres,
     order: &CloneRequest,
@@ -424,7 +436,7 @@ pub(super) async fn copy(
     install_clone(pg, begun).await
 }
 
-/// Puts a complete and durable clone in the place of the data directory.
+/// Replaces the data directory with a clone that is complete and synced to disk.
 pub(super) async fn install_clone(
     pg: &Postgres,
     begun: PreparedClone,
@@ -438,14 +450,15 @@ pub(super) async fn install_clone(
             .await?;
     }
     host_files::restore_saved(options, pg.programs(), &layout.staging_dir).await?;
-    // A copy takes hours, and the directory may have got other content meanwhile.
+    // Check again, because a clone can take hours and the data directory may have changed
+    // meanwhile.
     let system = pg_control::read(&layout.staging_dir, pg.programs()).await?.system_identifier;
     owned::ensure_replaceable(options, pg.programs(), Some(system), false).await?;
     let keep_old_data = keep_old_data || !has_files && options.data_dir.join("base").exists();
     let generation = pg
         .modify_files(move |options, programs| {
-            // The copy is closed before it gets its name. If a rewind of the old directory was
-            // interrupted, the mark of that ends only after the swap.
+            // Lock clients out of the clone before it becomes the data directory. The marker of an
+            // interrupted rewind of the old directory is removed only after the swap.
             let copied =
                 PostgresOptions { data_dir: layout.staging_dir.clone(), ..options.clone() };
             let generation = pg_rewind::finalize_copy(&copied, programs)?;
@@ -464,8 +477,9 @@ pub(super) async fn install_clone(
     Ok(generation)
 }
 
-/// Makes the directories of tablespaces that the source has and this host has not, where the source has
-/// them: the WAL names these. Returns those that cannot be made.
+/// Creates the source's tablespace directories that are missing on this host. They get the same
+/// paths as on the source, because the WAL refers to those paths. Returns the directories that
+/// could not be created.
 pub(super) async fn create_tablespace_dirs(
     pg: &Postgres,
     source: &SourceServer,

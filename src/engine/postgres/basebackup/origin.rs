@@ -1,5 +1,5 @@
-//! The source of a copy: how large its parts are, where its tablespaces lie, and how many other instances
-//! have its data.
+//! Inspects the source of a clone: the size of its data, the locations of its tablespaces, and the
+//! number of other instances that have its data.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,12 +12,13 @@ use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::replication::external_primary;
 
-/// A million files take some seconds to list.
+/// Timeout for measuring the source. Listing a million files takes several seconds.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// All files that a copy takes, by part: '' is the data directory, 'pg_wal' the WAL, a number the tablespace
-/// with that id. The role of rewinds may list files; it may not ask for the size of a database.
+/// Query that sums the sizes of the files to be cloned, by part: '' is the data directory, 'pg_wal'
+/// the WAL, and a number the tablespace with that OID. It lists files because the rewind role may
+/// not query database sizes.
 const SIZES_SQL: &str = "WITH RECURSIVE file (path, size, isdir) AS (
     SELECT name, stat.size, stat.isdir
       FROM pg_ls_dir('.', true, false) AS name, pg_stat_file(name, true) AS stat
@@ -33,7 +34,8 @@ const SIZES_SQL: &str = "WITH RECURSIVE file (path, size, isdir) AS (
 const TABLESPACES_SQL: &str =
     "SELECT oid::text AS id, spcname::text AS name, pg_tablespace_location(oid) AS at
   FROM pg_tablespace WHERE pg_tablespace_location(oid) LIKE '/%'";
-/// Slots say which standbys stream, to each role.
+/// Query that counts the streaming standbys. It uses replication slots, because every role can see
+/// them.
 const STANDBY_COUNT_SQL: &str = "SELECT count(*) AS count FROM pg_replication_slots
   WHERE slot_type = 'physical' AND active AND slot_name LIKE 'regent\\_%'";
 
@@ -46,16 +48,16 @@ pub(crate) struct SourceTablespace {
     pub bytes: u64,
 }
 
-/// What a copy of the source takes.
+/// The sizes, tablespaces and version of a clone's source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CloneSourceInfo {
-    /// Without WAL and tablespaces.
+    /// Size of the data directory in bytes, excluding WAL and tablespaces.
     pub base_bytes: u64,
     pub wal_bytes: u64,
     pub tablespaces: Vec<SourceTablespace>,
-    /// Healthy copies: the source, and the standbys that stream from it.
+    /// Number of healthy copies of the data: the source and the standbys that stream from it.
     pub copies: usize,
-    /// Its major version.
+    /// The source's PostgreSQL major version, if known.
     pub version: Option<u32>,
 }
 
@@ -65,7 +67,7 @@ impl CloneSourceInfo {
     }
 }
 
-/// The tablespaces of a source that lie outside of its data directory; their sizes are not looked at.
+/// Lists the source's tablespaces outside its data directory. Their sizes are left at zero.
 pub(crate) async fn list_tablespaces(
     link: &SqlSession,
     by: Instant,
@@ -78,13 +80,14 @@ pub(crate) async fn list_tablespaces(
     rows.iter().map(space).collect()
 }
 
-/// Asks the source.
+/// Queries the source for its sizes, tablespaces, version and number of standbys.
 pub(crate) async fn inspect_source(
     options: &PostgresOptions,
     source: &SourceServer,
 ) -> Result<CloneSourceInfo, SqlError> {
     if let Some(it) = options.external_source_at(&source.host, source.port) {
-        // The replication login tells neither sizes nor tablespaces.
+        // An external primary offers only a replication login, which reveals neither sizes nor
+        // tablespaces.
         let (_, version) =
             external_primary::fetch_external_history(options, (source, &it), CONNECT_TIMEOUT)
                 .await?;

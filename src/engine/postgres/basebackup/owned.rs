@@ -1,7 +1,8 @@
-//! What Regent may remove (R8): the directories that it has recorded, and in them the files that it knows.
+//! Enforces the safe deletion rule (R8): Regent removes only directories that it has recorded, and
+//! in them only files that it recognizes.
 //!
-//! A name alone proves nothing. Operators call their own copies `data.old-1`, and put dumps into a data
-//! directory. Whatever is not recognised stays, and the log names it.
+//! A name alone proves nothing, because operators call their own copies `data.old-1` and put dumps
+//! into a data directory. Unrecognized files are kept and logged.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,25 +23,27 @@ use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::{marker, pg_control};
 use crate::postgres::programs::Programs;
 
-/// Between the name of the data directory and a number: data that a clone has replaced.
+/// Name infix of a directory with data that a clone has replaced. It stands between the data
+/// directory's name and a number.
 pub(super) const OLD_DATA_INFIX: &str = ".old-";
-/// The copy of a cutover.
+/// Name infix of the staged copy that a restore or upgrade builds.
 pub(crate) const STAGED_COPY_INFIX: &str = ".staged-";
-/// Data that a cutover has replaced.
+/// Name infix of a directory with data that a restore or upgrade has replaced.
 pub(crate) const PRE_CUTOVER_INFIX: &str = ".before-";
 
 const RECORD_FILE: &str = "beside";
 const HEADER: &str = "# The directories that Regent has made beside the data directory.";
-/// What PostgreSQL keeps in a data directory, beside [`host_files::DATABASE`].
+/// The entries that PostgreSQL keeps in a data directory, in addition to
+/// [`host_files::DATABASE_FILES`].
 const POSTGRES_ENTRIES: &str = "autoprewarm.blocks base global log pg_commit_ts pg_dynshmem pg_hba.conf pg_ident.conf \
     pg_log pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp \
     pg_subtrans pg_tblspc pg_twophase pg_upgrade_output.d pg_wal pg_xact postgresql.auto.conf \
     postgresql.auto.conf.tmp postgresql.conf";
 
-/// The endings of Regent's own entries there.
+/// The suffixes of Regent's own `regent.*` entries in a data directory.
 const REGENT_ENTRY_SUFFIXES: &str = "conf copy generation hba last.conf link outdated";
 
-/// The names of the recorded directories.
+/// The names of the directories that Regent has created next to the data directory.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OwnedDirectories(BTreeSet<String>);
 
@@ -54,7 +57,8 @@ impl OwnedDirectories {
         (lines.next()? == HEADER).then(|| Self(lines.map(str::to_owned).collect()))
     }
 
-    /// Earlier releases kept no record. Their directories have a plain number and Regent's mark.
+    /// Reads the record. Earlier releases kept none, so without one, numbered directories that
+    /// contain Regent's marker file are assumed to be Regent's.
     fn read(options: &PostgresOptions) -> Result<Self, DiskError> {
         if let Some(text) = durable::read(&options.state_dir.join(RECORD_FILE))? {
             return Ok(Self::parse(&text).unwrap_or_default());
@@ -90,14 +94,15 @@ fn is_known_entry(name: &str) -> bool {
         || name.trim_end_matches(|it: char| it.is_ascii_digit() || it == '.') == "core"
 }
 
-/// The directories of one kind beside the data directory, whoever has made them.
+/// Lists the numbered directories of one kind next to the data directory, regardless of who created
+/// them.
 fn numbered_dirs(options: &PostgresOptions, kind: &str) -> Result<Vec<(u64, PathBuf)>, DiskError> {
     let (parent, stem) = (durable::parent(&options.data_dir), name(&options.data_dir) + kind);
     let one = |name: String| Some((name.strip_prefix(&stem)?.parse().ok()?, parent.join(&name)));
     Ok(durable::list_dir(parent)?.into_iter().filter_map(one).collect())
 }
 
-/// A name for replaced data that no directory has.
+/// Returns an unused path for replaced data.
 pub(super) fn next_old_data_path(options: &PostgresOptions) -> Result<PathBuf, DiskError> {
     let last = numbered_dirs(options, OLD_DATA_INFIX)?
         .into_iter()
@@ -107,12 +112,13 @@ pub(super) fn next_old_data_path(options: &PostgresOptions) -> Result<PathBuf, D
     Ok(sibling_path(&options.data_dir, &format!("{OLD_DATA_INFIX}{}", last.saturating_add(1))))
 }
 
-/// Begins the record, so that no directory that appears later passes for one of an earlier release.
+/// Creates the record, so that a directory that appears later is not mistaken for one from an
+/// earlier release.
 pub(crate) fn init_record(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
     OwnedDirectories::read(options)?.write(options, owner)
 }
 
-/// The recorded directories of one kind. Some may not exist.
+/// Returns the recorded directories of one kind. Some of them may not exist.
 pub(crate) fn recorded_dirs(
     options: &PostgresOptions,
     kind: &str,
@@ -128,7 +134,7 @@ pub(crate) fn recorded_dirs(
     Ok(names.map(|name| parent.join(name)).collect())
 }
 
-/// Fails if somebody else's file has this name.
+/// Fails if `dir` exists and was not created by Regent.
 pub(crate) fn ensure_path_available(
     options: &PostgresOptions,
     dir: &Path,
@@ -143,7 +149,7 @@ pub(crate) fn ensure_path_available(
     )))
 }
 
-/// Records a directory before it is made.
+/// Records a directory as Regent's own. Call this before creating the directory.
 pub(crate) fn claim(
     options: &PostgresOptions,
     dir: &Path,
@@ -155,7 +161,7 @@ pub(crate) fn claim(
     record.write(options, owner)
 }
 
-/// Takes a directory out of the record.
+/// Removes a directory from the record.
 pub(crate) fn forget(
     options: &PostgresOptions,
     dir: &Path,
@@ -166,8 +172,9 @@ pub(crate) fn forget(
     record.write(options, owner)
 }
 
-/// The entries of a cluster's directory that must stay. `present` is the data that replaces it: an entry
-/// that it has too came with a clone.
+/// Returns the entries of a cluster directory that Regent does not recognize and must keep.
+/// `present` is the directory that replaces it: an entry that also exists there with the same size
+/// came with a clone, and need not be kept.
 pub(super) fn unrecognized_entries(
     options: &PostgresOptions,
     dir: &Path,
@@ -188,8 +195,9 @@ pub(super) fn unrecognized_entries(
     Ok(durable::list_dir(dir)?.into_iter().filter(must_stay).collect())
 }
 
-/// Moves the strangers out of the data directory, because `pg_rewind` removes what its source lacks.
-/// Returns the directory that has them. It is in no record, so it stays if the rewind fails.
+/// Moves unrecognized files out of the data directory, because `pg_rewind` deletes files that its
+/// source lacks. Returns the directory that now holds them. That directory is not recorded, so it
+/// is never deleted if the rewind fails.
 pub(crate) fn move_unrecognized_aside(
     options: &PostgresOptions,
     owner: FileOwner,
@@ -218,7 +226,8 @@ pub(crate) fn move_unrecognized_aside(
     Ok(Some(aside))
 }
 
-/// Undoes [`put_aside`], but for the names that the rewind has brought from its source.
+/// Undoes [`move_unrecognized_aside`], except for files whose names the rewind has copied from its
+/// source.
 pub(crate) fn restore_moved_files(
     options: &PostgresOptions,
     aside: &Path,
@@ -241,14 +250,15 @@ pub(crate) fn restore_moved_files(
     Ok(())
 }
 
-/// Removes a file, a link or a directory. No link is followed.
+/// Removes a file, symlink or directory, without following symlinks.
 pub(crate) fn remove_entry(path: &Path) -> Result<(), DiskError> {
     let is_dir = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     let gone = if is_dir { super::removal::remove_dir(path) } else { fs::remove_file(path) };
     gone.map_err(io_error_at("remove", path))
 }
 
-/// Removes an entry of a cluster. In the directories where operators put files, only PostgreSQL's go.
+/// Removes an entry of a cluster directory. In subdirectories where operators tend to put files,
+/// only PostgreSQL's own files are removed.
 pub(super) fn remove_known(dir: &Path, name: &str) -> Result<(), DiskError> {
     let path = dir.join(name);
     let is_ours: fn(&str) -> bool = match name {
@@ -263,13 +273,13 @@ pub(super) fn remove_known(dir: &Path, name: &str) -> Result<(), DiskError> {
     for name in durable::list_dir(&path)?.into_iter().filter(|name| is_ours(name)) {
         remove_entry(&path.join(name))?;
     }
-    // It stays if it has other files.
+    // The directory stays if it contains other files.
     let _ = fs::remove_dir(path);
     Ok(())
 }
 
-/// Removes a recorded cluster beside the data directory. With strangers in it, the directory becomes the
-/// operators' own.
+/// Removes a recorded cluster next to the data directory. If it contains unrecognized files, they
+/// and the directory are left to the operator.
 pub(super) fn remove_cluster(
     options: &PostgresOptions,
     dir: &Path,
@@ -296,8 +306,8 @@ pub(super) fn remove_cluster(
     forget(options, dir, owner)
 }
 
-/// Fails unless the data directory is empty, or Regent's to replace by data of the system `source`.
-/// `may_run`: the instance's own server may still run there.
+/// Fails unless the data directory is empty, or Regent may replace it with data of the system
+/// identifier `source`. `may_run` is true if the instance's own server may still be running there.
 pub(crate) async fn ensure_replaceable(
     options: &PostgresOptions,
     programs: &Programs,
@@ -310,7 +320,7 @@ pub(crate) async fn ensure_replaceable(
     if names.is_empty() {
         return Ok(());
     }
-    // Each version begins its control file with the system identifier.
+    // In every PostgreSQL version, the control file begins with the system identifier.
     let control = tokio::fs::read(dir.join("global/pg_control")).await.unwrap_or_default();
     let content = DataDirectoryEvidence {
         has_regent_file: has_regent_marker(dir),

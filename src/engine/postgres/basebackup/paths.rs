@@ -1,4 +1,4 @@
-//! Names, sizes and kinds of the directories that a clone touches.
+//! Path names and file system helpers for the directories that a clone uses.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -9,32 +9,35 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use crate::error::DiskError;
 use crate::postgres::wal::disk_probe;
 
-/// In a data directory that is a mount point: the copy while it is made, and what was there before.
+/// Subdirectory in which a clone is built when the data directory is a mount point.
 pub(crate) const CLONE_SUBDIR: &str = "regent.copy";
 
+/// Subdirectory that holds the old files during the swap when the data directory is a mount point.
 pub(crate) const OUTDATED_SUBDIR: &str = "regent.outdated";
 
-/// In a data directory that is a mount point: the directories of cutovers.
+/// Subdirectory for the data of restores and upgrades when the data directory is a mount point.
 pub(crate) const CUTOVERS_SUBDIR: &str = "regent.cutovers";
 
-/// What a file system has of itself in its first directory.
+/// The directory that `mkfs` creates at the root of a file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// Names in a data directory that are no data.
+/// Returns true for entries of a data directory that are not part of the cluster's data.
 pub(crate) fn is_non_data_entry(name: &str) -> bool {
     [CLONE_SUBDIR, OUTDATED_SUBDIR, CUTOVERS_SUBDIR, LOST_AND_FOUND].contains(&name)
 }
 
-/// Whether a directory cannot be renamed, because a file system is mounted there.
+/// Returns true if `dir` is a mount point, and therefore cannot be renamed.
 pub(crate) fn is_mount(dir: &Path) -> bool {
     let seen = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS);
     seen.is_ok_and(|seen| seen.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// The path beside which a cutover has its staged and its kept data, on the file system of the data.
+/// Returns the path next to which a restore or upgrade keeps its staged and its replaced data, on
+/// the data's file system.
 ///
-/// Inside a mount point that is below `pgsql_tmp`. Base backups, pgBackRest, Barman and the source of a
-/// rewind leave out each directory of that name, and PostgreSQL empties only those of its tablespaces.
+/// Inside a mount point, this path is below a directory called `pgsql_tmp`. Base backups,
+/// pgBackRest, Barman and the source of a rewind skip every directory of that name, and PostgreSQL
+/// empties only those of its tablespaces.
 pub(crate) fn cutover_base_path(data_dir: &Path) -> PathBuf {
     match is_mount(data_dir) {
         true => data_dir.join(CUTOVERS_SUBDIR).join("pgsql_tmp/data"),
@@ -72,7 +75,8 @@ pub(crate) fn io_error_at(
     move |source| DiskError::Io { what, path, source }
 }
 
-/// Bytes of all files below; what vanishes meanwhile counts as nothing. Links are not followed.
+/// Returns the disk usage of all files below `dir`, in bytes. Symlinks are not followed, and files
+/// that vanish meanwhile count as zero.
 pub(crate) fn bytes_below(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
     entries

@@ -1,7 +1,8 @@
-//! Removes a cluster's files without holding up their disk.
+//! Removes a cluster's files gradually, so that other I/O on the disk is not blocked.
 //!
-//! A file system frees, and may trim, all blocks of removed files in one commit of its journal. For gigabytes
-//! that takes seconds, and each commit of a primary or a node on that disk waits for it.
+//! A file system frees, and may trim, all blocks of removed files in one journal commit. For
+//! gigabytes that takes seconds, during which every commit of a primary or a coordinator on the
+//! same disk waits.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,15 +12,16 @@ use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, fstat, fsync, ftruncate, openat, statat, unlinkat,
 };
 
-/// So many bytes are freed in one commit.
+/// Number of bytes freed per journal commit.
 const TRUNCATE_STEP_BYTES: u64 = 64 << 20;
-/// The server's user may have put a link or a pipe in the place of a name.
+/// Flags for opening files safely, because PostgreSQL's OS user may have replaced a file with a
+/// symlink or a pipe.
 const SAFE_OPEN_FLAGS: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
 
-/// As [`std::fs::remove_dir_all`].
+/// Works like [`std::fs::remove_dir_all`], but frees large files in steps.
 pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
     if let Ok(top) = openat(CWD, dir, SAFE_OPEN_FLAGS | OFlags::DIRECTORY, Mode::empty()) {
-        // The second removal meets the same obstacle, and reports it.
+        // Errors are ignored, because `remove_dir_all` below hits the same problem and reports it.
         let _ = remove_large_files(&top);
     }
     std::fs::remove_dir_all(dir)
@@ -50,7 +52,8 @@ fn remove_large_files(dir: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Only a file without a name is shortened: after `pg_upgrade --link`, two clusters share their files.
+/// Truncates a file in steps, but only if no hard link to it remains. After `pg_upgrade --link`,
+/// two clusters share their files.
 fn shrink(file: &OwnedFd) -> io::Result<()> {
     let stat = fstat(file)?;
     let mut bytes = if stat.st_nlink == 0 { stat.st_size.unsigned_abs() } else { 0 };

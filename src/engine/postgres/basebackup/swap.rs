@@ -1,4 +1,4 @@
-//! Puts a complete copy in the place of the data directory.
+//! Replaces the data directory with a complete clone.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,8 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::marker;
 
-/// `keep`: the old directory has data that the source lacks.
+/// Replaces the data directory with the clone. If `keep` is true, the old directory may have data
+/// that the source lacks, and is kept unless the clone was built inside it.
 pub(super) fn swap(
     options: &PostgresOptions,
     layout: &CloneLayout,
@@ -43,10 +44,11 @@ pub(super) fn swap(
     gone.iter().try_for_each(|dir| owned::remove_cluster(options, dir, owner))
 }
 
-/// Puts `new` in the place of `dir` if the file system could not exchange them, as some network and FUSE file
-/// systems cannot. Returns where the old directory is.
+/// Falls back to two renames if the atomic exchange is unsupported, as on some network and FUSE
+/// file systems. Returns the new location of the old directory.
 ///
-/// After an interruption between the two renames the data directory is missing, and is copied again.
+/// After an interruption between the two renames, the data directory is missing and is cloned
+/// again.
 fn fall_back_to_renames<'p>(
     exchanged: Result<(), Errno>,
     new: &'p Path,
@@ -64,9 +66,10 @@ fn fall_back_to_renames<'p>(
     }
 }
 
-/// Moves the files of `from` into `to`, but for those that are no data, and those that `stay`.
+/// Moves the entries of `from` into `to`, except non-data entries and those listed in `stay`.
 ///
-/// `PG_VERSION` is in neither directory meanwhile, so neither half passes for a cluster.
+/// `PG_VERSION` is in neither directory during the move, so neither half can be mistaken for a
+/// cluster.
 pub(crate) fn move_all(from: &Path, to: &Path, stay: &[String]) -> Result<(), DiskError> {
     let moves = |name: &String| !is_non_data_entry(name) && !stay.contains(name);
     let rename = |path: &Path, target: &Path| match fs::rename(path, target) {
@@ -87,7 +90,8 @@ pub(crate) fn move_all(from: &Path, to: &Path, stay: &[String]) -> Result<(), Di
     durable::sync_dir(to)
 }
 
-/// Moves the data out of a mount point into `to`, which lies deeper. A relative link to the WAL would break.
+/// Moves the data from a mount point into its subdirectory `to`. A relative `pg_wal` symlink is
+/// made absolute first, because the move would break it.
 pub(crate) fn move_into_subdir(dir: &Path, to: &Path, owner: FileOwner) -> Result<(), DiskError> {
     let link = dir.join("pg_wal");
     if fs::read_link(&link).is_ok_and(|it| it.is_relative())
@@ -103,8 +107,9 @@ pub(crate) fn move_into_subdir(dir: &Path, to: &Path, owner: FileOwner) -> Resul
     move_all(dir, to, &[])
 }
 
-/// The swap where the directory itself cannot be renamed. Another instance would copy what lies in the
-/// data directory, so the old files are removed at once. After an interruption the mark demands a new copy.
+/// Swaps the files when the data directory itself cannot be renamed. The old files are removed
+/// immediately, because other instances would copy them. After an interruption, the marker file
+/// forces a new clone.
 fn swap_contents(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
     let dir = &options.data_dir;
     let old = dir.join(OUTDATED_SUBDIR);
@@ -117,7 +122,8 @@ fn swap_contents(options: &PostgresOptions, owner: FileOwner) -> Result<(), Disk
     remove_tree(&old)
 }
 
-/// Gives the databases of the outdated data to the new copy, which then fetches only what differs.
+/// Moves the outdated database directories into the new clone, which then needs to fetch only the
+/// differences.
 pub(super) fn move_databases_to_clone(
     options: &PostgresOptions,
     new: &Path,
@@ -127,13 +133,14 @@ pub(super) fn move_databases_to_clone(
     marker::begin(options, "clone", owner)?;
     durable::make_dir(&to, owner)?;
     for name in durable::list_dir(&from)?.into_iter().filter(|it| it.parse::<u32>().is_ok()) {
-        // A database that cannot move is restored as a whole.
+        // A database that cannot be moved is restored in full.
         let _ = fs::rename(from.join(&name), to.join(&name));
     }
     Ok(())
 }
 
-/// Removes the outdated data, so that the new copy has room. From here on the directory is no database.
+/// Deletes the outdated data to free space for the new clone. Afterwards the directory no longer
+/// holds a usable cluster.
 pub(super) fn discard_old_data(
     options: &PostgresOptions,
     owner: FileOwner,
@@ -141,7 +148,8 @@ pub(super) fn discard_old_data(
     let dir = &options.data_dir;
     marker::begin(options, "clone", owner)?;
     let mut stay = owned::unrecognized_entries(options, dir, None)?;
-    // Without the mark, the next try would take a directory of strangers for somebody else's.
+    // Keep Regent's marker file. Otherwise the next attempt would see only unrecognized files and
+    // refuse to use the directory.
     if stay.iter().any(|name| !is_non_data_entry(name)) {
         stay.push(marker::GENERATION_FILE.to_owned());
     }

@@ -1,8 +1,9 @@
-//! Watches the programs that write a clone: their progress, a stall, and their rate.
+//! Monitors the programs that write a clone: reports their progress, detects stalls, and limits
+//! their write rate.
 //!
-//! A backup program says nothing while it works, and compares for minutes without writing. So the kernel's
-//! counters of its processes are its sign of life. Its processes are those that name the clone's directory in
-//! their environment.
+//! A backup program prints nothing while it works, and can compare files for minutes without
+//! writing. So the kernel's I/O counters of its processes serve as the sign of progress. The
+//! processes are identified by an environment variable that holds the clone's directory.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -18,13 +19,14 @@ use super::paths::io_error_at;
 use crate::error::{DiskError, RebuildError};
 use crate::postgres::instance::Postgres;
 
-/// The variable that names the directory.
+/// The environment variable that holds the directory into which a process clones.
 pub(crate) const CLONE_DIR_ENV: &str = "REGENT_DATA_DIR";
-/// How often progress is told.
+/// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// A checkpoint or a sync can look like a stall. So each stall doubles the next limit, this often.
+/// Maximum number of times that the stall timeout is doubled. Each stall doubles it, because a
+/// checkpoint or a sync can look like a stall.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 5;
-/// A program under a rate limit runs for so long between two pauses.
+/// Time for which a rate-limited program runs between two pauses.
 const BURST: Duration = Duration::from_millis(25);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,7 +37,7 @@ fn writer_pids(dir: &Path) -> Vec<Pid> {
     let writer = |entry: fs::DirEntry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         fs::read(entry.path().join("environ")).ok()?.split(|it| *it == 0).find(|it| *it == word)?;
-        // In a container the same path is another directory.
+        // Compare inodes, because in a container the same path can be a different directory.
         let theirs = inode(&entry.path().join("root").join(dir.strip_prefix("/").ok()?))?;
         (theirs == ours).then(|| Pid::from_raw(pid))
     };
@@ -46,10 +48,10 @@ fn signal(all: &[Pid], signal: Signal) {
     all.iter().for_each(|pid| _ = kill(*pid, signal));
 }
 
-/// Kills the programs of an earlier attempt, which outlive an agent that is killed.
+/// Kills the programs of an earlier clone attempt, which keep running if the agent is killed.
 ///
 /// # Errors
-/// A program hangs in the kernel, as on a dead NFS server, and may still write.
+/// When a program hangs in the kernel, as on a dead NFS server, and may still write.
 pub(crate) fn kill_writers(dir: &Path) -> Result<(), DiskError> {
     let deadline = std::time::Instant::now() + KILL_TIMEOUT;
     while let all @ [first, ..] = &writer_pids(dir)[..] {
@@ -71,13 +73,13 @@ fn sum_io_counter(all: &[Pid], counter: &str) -> u64 {
     all.iter().filter_map(one).sum()
 }
 
-/// The bytes that the programs have read so far, from files and from pipes.
+/// Returns the number of bytes that the cloning programs have read so far from files and pipes.
 pub(crate) fn bytes_read(dir: &Path) -> u64 {
     sum_io_counter(&writer_pids(dir), "rchar: ")
 }
 
-/// Keeps the programs' writes to `copy_max_mib_s`, by pauses. It never returns, and the programs must be
-/// killed when it is dropped.
+/// Limits the programs' write rate to `copy_max_mib_s` by pausing them. Never returns. The caller
+/// must kill the programs after dropping this future, because they may be left paused.
 pub(crate) async fn throttle<T>(pg: &Postgres, dir: &Path) -> T {
     let Some(mib_s) = pg.options.copy_max_mib_s else { return std::future::pending().await };
     let (mut before, mut since) = (0, Instant::now());
@@ -97,8 +99,8 @@ pub(crate) async fn throttle<T>(pg: &Postgres, dir: &Path) -> T {
     }
 }
 
-/// Does `work`, and aborts it when it stands still. `measure` returns the bytes that are done, and a number
-/// that changes while the work goes on.
+/// Runs `work`, and aborts it if it stalls. `measure` returns the bytes copied so far, and a
+/// counter that changes as long as the work makes progress.
 pub(crate) async fn run_with_stall_detection<T>(
     pg: &Postgres,
     work: impl Future<Output = T>,
@@ -115,7 +117,7 @@ pub(crate) async fn run_with_stall_detection<T>(
             sleep(pause).await;
             let (measure, begun) = (measure.clone(), Instant::now());
             let (bytes, sign) = pg.run_file_io(move |_, _| Ok(measure())).await?;
-            // A directory with a million files is looked at less often.
+            // Poll less often if measuring is slow, as in a directory with a million files.
             pause = PROGRESS_INTERVAL.max(begun.elapsed() * 10);
             if sign != last {
                 (last, since) = (sign, Instant::now());

@@ -1,8 +1,8 @@
-//! Writes a copy to its disk while the copy grows.
+//! Flushes a clone to disk continuously while it is being written.
 //!
-//! The kernel collects gigabytes before it writes them, and so does a sync at the end. Such a burst fills the
-//! disk's queue for many seconds. A primary or a node on the same disk then waits with each commit, and can
-//! lose its role.
+//! Otherwise the kernel, or the final sync, would write gigabytes at once and fill the disk's queue
+//! for many seconds. Every commit of a primary or a coordinator on the same disk would then wait,
+//! which can cost it its role.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -13,18 +13,18 @@ use super::paths::io_error_at;
 use crate::error::DiskError;
 use crate::postgres::task;
 
-/// A fast copy writes some tens of megabytes in this time.
+/// Interval between syncs. A fast clone writes some tens of megabytes in this time.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
-/// A sync of each small file would cost more than their bytes.
+/// Smaller files are skipped, because syncing each of them would cost more than writing their data.
 const MIN_FILE_BYTES: u64 = 1 << 20;
-/// The kernel stamps files with a clock that may be a tick behind.
+/// Allowance for file timestamps, which the kernel takes from a clock that may be one tick behind.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
-/// The large files below `dir` that have changed since `since`. Links are not followed.
+/// Collects the large files below `dir` that have changed since `since`. Symlinks are not followed.
 fn collect_changed_files(dir: &Path, since: SystemTime, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(meta) = entry.metadata() else { continue };
-        // A backup program sets the time of modification back.
+        // Use `ctime`, because a backup program resets the modification time.
         let at = Duration::new(meta.ctime().unsigned_abs(), meta.ctime_nsec() as u32);
         if meta.is_dir() {
             collect_changed_files(&entry.path(), since, found);
@@ -34,7 +34,7 @@ fn collect_changed_files(dir: &Path, since: SystemTime, found: &mut Vec<PathBuf>
     }
 }
 
-/// Syncs the files that have changed. Returns how long their search took.
+/// Syncs the large files that have changed. Returns how long it took to find them.
 fn sync_changed(dirs: &[PathBuf], since: SystemTime) -> Result<Duration, DiskError> {
     let (begun, mut files) = (Instant::now(), Vec::new());
     dirs.iter().for_each(|dir| collect_changed_files(dir, since, &mut files));
@@ -47,10 +47,12 @@ fn sync_changed(dirs: &[PathBuf], since: SystemTime) -> Result<Duration, DiskErr
     Ok(searched)
 }
 
-/// Does `work`, which writes a copy into `dirs`. The copy still needs its sync at the end.
+/// Runs `work`, which writes a clone into `dirs`, and periodically syncs the written files. The
+/// clone still needs a final sync.
 ///
 /// # Errors
-/// A sync has failed. The kernel may report that only once, so the result of each sync is awaited.
+/// When a sync fails. The kernel may report such an error only once, so the result of every sync is
+/// awaited.
 pub(crate) async fn with_periodic_sync<T>(
     dirs: Vec<PathBuf>,
     work: impl Future<Output = T>,

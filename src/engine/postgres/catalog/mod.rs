@@ -1,7 +1,9 @@
-//! Declared roles, databases and extensions (docs/adr/0046). `plan` compares, and this file asks the server.
+//! Applies the declared roles, databases and extensions to the primary (docs/adr/0046). The `plan`
+//! module computes the changes, and this module queries the server and runs them.
 //!
-//! A catalog that is in force causes no write: a write would abort a logical upgrade. Only a comparison
-//! proves that a catalog is in force, because a statement can succeed without the intended effect.
+//! Nothing is written if the server already matches the declaration, because a write would abort a
+//! logical upgrade. The state is compared again after a change, because a statement can succeed
+//! without having the intended effect.
 
 mod plan;
 
@@ -18,9 +20,11 @@ use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A new database copies its template, and an extension may load much data.
+/// Timeout for one statement. It is long because a new database copies its template, and an
+/// extension may load a lot of data.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// No verifier may reach a log or a statistic, and no client may queue behind a lock that the agent awaits.
+/// Session settings that keep password verifiers out of logs and statistics, and that keep clients
+/// from queuing behind a lock that the agent is waiting for.
 const SESSION_SETTINGS_SQL: &str =
     "SET log_statement = 'none'; SET log_min_duration_statement = -1;
   SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0;
@@ -30,7 +34,8 @@ const ROLES_SQL: &str =
     "SELECT rolname::text AS name, rolpassword, rolconnlimit, oid = 10 AS is_first,
     ARRAY[rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls] AS flags
   FROM pg_authid";
-/// Before version 16 a membership has one row, whose grantor may be a role that was dropped.
+/// Query for role memberships. The grantor is omitted before PostgreSQL 16, where a membership has
+/// one row and its grantor may be a dropped role.
 const MEMBERSHIPS_SQL: &str = "SELECT pg_get_userbyid(member)::text AS member,
     pg_get_userbyid(roleid)::text AS role,
     CASE WHEN current_setting('server_version_num')::int >= 160000
@@ -41,11 +46,11 @@ const DATABASES_SQL: &str =
 const EXTENSIONS_SQL: &str = "SELECT extname::text AS name, extversion AS value FROM pg_extension";
 
 impl Postgres {
-    /// Puts the catalog in force, and returns a sentence for each part that differs afterwards.
-    /// `None`: this is no open primary.
+    /// Applies the declared catalog, and returns a message for each object that still differs
+    /// afterwards. Returns `None` if this server is not a primary that accepts clients.
     ///
     /// # Errors
-    /// When the server does not answer, or refuses its first superuser.
+    /// When the server does not respond, or rejects its bootstrap superuser.
     pub async fn reconcile_catalog(
         &self,
         catalog: &DeclaredCatalog,
@@ -55,7 +60,8 @@ impl Postgres {
         let ask =
             "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser";
         let row = self.monitor(by).await?.row("look up the bootstrap superuser", ask, by).await?;
-        // D8: a closed primary takes no other write before that of its epoch.
+        // Under the promotion client lockout rule (D8), a new primary must write nothing before the
+        // first transaction of its epoch.
         if get(&row, "is_standby")? || link::accepts_clients(&self.options, by).await? != Some(true)
         {
             return Ok(None);
@@ -118,8 +124,8 @@ async fn compare(link: &SqlSession, part: CatalogPart<'_>) -> Result<Vec<Catalog
     }
 }
 
-/// Runs the needed statements and compares again. Returns a sentence for each refused statement, and for
-/// each other object that still differs.
+/// Runs the needed statements and compares again. Returns a message for each failed statement, and
+/// for each other object that still differs.
 async fn reconcile_part(link: &SqlSession, part: CatalogPart<'_>) -> Result<Vec<String>, SqlError> {
     let changes = compare(link, part).await?;
     if changes.is_empty() {
@@ -145,7 +151,8 @@ async fn run(link: &SqlSession, sql: &str) -> Result<(), SqlError> {
     done.map_err(|_| SqlError::TimedOut(what))?
 }
 
-/// Returns the object and the cause of each refused change. A refusal does not stop the other changes.
+/// Executes the changes, and returns the object and the cause for each one that failed. A failure
+/// does not stop the other changes.
 async fn execute_changes(
     link: &SqlSession,
     changes: Vec<CatalogChange>,

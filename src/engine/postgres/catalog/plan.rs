@@ -1,6 +1,8 @@
-//! The statements that lead from a server's roles, databases and extensions to the declared ones.
+//! Computes the SQL statements that turn a server's roles, databases and extensions into the
+//! declared ones.
 //!
-//! An object that the catalog does not name stays. No statement has `FORCE`, and no `DROP` has `CASCADE`.
+//! Objects that the declaration does not mention are left alone. To avoid unintended data loss, no
+//! statement uses `FORCE`, and no `DROP_TABLES_SQL` uses `CASCADE`.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +13,17 @@ use crate::orders::Secret;
 use crate::postgres::auth::scram;
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 
-/// In the order of [`FoundRole::flags`].
+/// The role attributes, in the order of [`ExistingRole::flags`].
 const ROLE_ATTRIBUTES: [&str; 6] =
     ["login", "superuser", "createdb", "createrole", "replication", "bypassrls"];
 
-/// The file `catalog.json`. It has passwords, so it has no `Debug`.
+/// The declared roles and databases, as read from `catalog.json`. It does not implement `Debug`,
+/// because it contains passwords.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeclaredCatalog {
-    /// The writer's name for this content. The agent shows it when the catalog is in force.
+    /// An identifier that the file's author chose for this content. The agent reports it once the
+    /// catalog has been applied.
     pub id: String,
     roles: Vec<DeclaredRole>,
     pub(super) databases: Vec<DeclaredDatabase>,
@@ -30,10 +34,12 @@ pub struct DeclaredCatalog {
 struct DeclaredRole {
     name: String,
     absent: bool,
-    /// The role has these of [`FLAGS`], and no others. `None`: its flags stay, and no role is created.
+    /// The exact set of attributes from [`ROLE_ATTRIBUTES`] that the role should have. With `None`,
+    /// the attributes are left unchanged and a missing role is not created.
     flags: Option<Vec<String>>,
     connection_limit: Option<i32>,
-    /// The role is a member of these roles, and of no others.
+    /// The exact set of roles that this role should be a member of. With `None`, memberships are
+    /// left unchanged.
     in_roles: Option<Vec<String>>,
     password: Option<String>,
 }
@@ -44,7 +50,7 @@ pub(super) struct DeclaredDatabase {
     pub name: String,
     pub absent: bool,
     owner: Option<String>,
-    /// These two count only at the creation.
+    /// The encoding and the locale apply only when the database is created.
     encoding: Option<String>,
     locale: Option<String>,
     pub extensions: Vec<DeclaredExtension>,
@@ -56,18 +62,18 @@ pub(super) struct DeclaredExtension {
     name: String,
     absent: bool,
     version: Option<String>,
-    /// It counts only at the creation.
+    /// The schema to install the extension into. It applies only when the extension is created.
     schema: Option<String>,
 }
 
-/// The server's objects of one kind, by name.
+/// The server's existing objects of one kind, keyed by name.
 pub(super) type ExistingObjects<T> = BTreeMap<String, T>;
 
 #[derive(Clone, Default)]
 pub(super) struct ExistingRole {
     pub verifier: Option<String>,
     pub connection_limit: i32,
-    /// The superuser that `initdb` has made.
+    /// True for the bootstrap superuser, which `initdb` created.
     pub is_bootstrap_superuser: bool,
     pub flags: Vec<bool>,
     pub memberships: Vec<RoleMembership>,
@@ -77,15 +83,16 @@ pub(super) struct ExistingRole {
 #[derive(Clone)]
 pub(super) struct RoleMembership {
     pub role: String,
-    /// From version 16 on, several grantors can grant the same role, and a `REVOKE` without `GRANTED BY`
-    /// removes only the grant of the bootstrap superuser. `None`: the server is older.
+    /// The role that granted the membership, or `None` before PostgreSQL 16. From 16 on, several
+    /// grantors can grant the same role, and a `REVOKE` without `PROMOTE_PHASE BY` removes only the
+    /// bootstrap superuser's grant.
     pub grantor: Option<String>,
 }
 
 pub(super) struct CatalogChange {
     pub object: String,
     pub action: &'static str,
-    /// The statement, or why there is none.
+    /// The SQL statement, or the reason why the change is not allowed.
     pub sql: Result<String, &'static str>,
 }
 
@@ -98,7 +105,8 @@ fn clause(word: &str, value: Option<&String>, quote: fn(&str) -> String) -> Stri
 }
 
 impl DeclaredCatalog {
-    /// Roles come before their members and databases, and go after them. `owners` has the databases.
+    /// Returns the changes in execution order: roles are created before their memberships and
+    /// databases, and dropped after them. `owners` maps each existing database to its owner.
     pub(super) fn changes(
         &self,
         roles: &ExistingObjects<ExistingRole>,
@@ -216,7 +224,8 @@ impl DeclaredDatabase {
                             name(owner)
                         )
                     });
-                    // The session's path would put the extension into `pg_catalog`.
+                    // Otherwise the session's `search_path_finding` would put the extension into
+                    // `pg_catalog`.
                     let path = "SET LOCAL search_path = public";
                     (
                         "create",

@@ -1,12 +1,14 @@
-//! Letting clients in and keeping them out: the access list, a reload, and a proof of each.
+//! Admits or locks out clients by rewriting `pg_hba.conf` and reloading, and verifies that the
+//! change took effect.
 //!
-//! **When no client is in.** The server turns a stranger away: so the postmaster has read the
-//! closed list, and each process that it makes from then on obeys that list. Sessions from before
-//! are ended.
+//! A lockout is verified with a test login of a nonexistent role. Once the server rejects that
+//! login, the postmaster has loaded the new file, and every new backend obeys it. Existing sessions
+//! are then terminated.
 //!
-//! A process from before may still be logging in. It is in no view, and can take as long as it
-//! likes to send a password. It is found among the postmaster's children, and is ended too. A
-//! promotion depends on that: such a session would write before the epoch does.
+//! An older backend may still be authenticating. It appears in no view, and can take as long as it
+//! likes to send a password, so it is found among the postmaster's children and terminated too.
+//! Otherwise, after a promotion, such a session could write before the first transaction of the new
+//! epoch.
 
 use std::collections::BTreeSet;
 
@@ -21,25 +23,28 @@ use crate::postgres::config::managed;
 use crate::postgres::connection::link::{self, SqlSession, get, wait_for_next_poll};
 use crate::postgres::instance::Postgres;
 
-/// Sessions that are not Regent's, and those of a verification: a reader can hold up the replay of a standby.
+/// SQL fragment that selects client sessions. It includes Regent's data verification sessions,
+/// because a reader can delay WAL replay on a standby.
 const CLIENT_SESSIONS_SQL: &str =
     "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'client backend'
     AND (a.application_name = 'regent verify'
       OR coalesce(a.usename, '') NOT IN ('regent_agent', 'regent_replication', 'regent_rewind'))";
-/// A session of a superuser is not this role's to end; the process is ended through the fencer.
+/// SQL fragment that terminates sessions. The agent's role may not terminate a superuser's session,
+/// so such a process is signalled through the fencer instead.
 const TERMINATE_SQL: &str = "SELECT a.pid, coalesce(r.rolsuper, true) AS by_signal,
   CASE WHEN coalesce(r.rolsuper, true) THEN false ELSE pg_terminate_backend(a.pid) END AS told";
 
-/// Streams of others, on a standby on which they leave few places. The other instances come to it when it is
-/// promoted, and its first commit waits for them.
+/// SQL fragment that selects other users' WAL senders on a standby that has few free sender slots.
+/// After a promotion the other instances must be able to connect, because the first commit waits
+/// for them.
 const EXCESS_WAL_SENDERS_SQL: &str =
     "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'walsender' AND a.usename <> 'regent_replication' AND pg_is_in_recovery()
     AND (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender')
       > current_setting('max_wal_senders')::int - 8";
 
-/// Ends all sessions that are not Regent's; how many there were.
+/// Terminates all client sessions, and returns how many there were.
 pub(crate) async fn terminate_client_sessions(
     pg: &Postgres,
     link: &SqlSession,
@@ -49,7 +54,8 @@ pub(crate) async fn terminate_client_sessions(
     terminate_matching(link, &client_sessions_sql(pg), postmaster, by).await
 }
 
-/// On a copy of an outside primary the agent's sessions are those of a superuser.
+/// Returns the SQL fragment that selects client sessions. On a standby of an external primary the
+/// agent connects as a superuser, so its own sessions are excluded separately.
 fn client_sessions_sql(pg: &Postgres) -> String {
     let own = " AND NOT (a.usename = current_user AND a.application_name = 'regent'
         AND a.client_addr IS NULL)";
@@ -73,18 +79,19 @@ async fn terminate_matching(
     Ok(rows.len())
 }
 
-/// Which clients get in.
+/// Determines which clients PostgreSQL admits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClientAdmission<'a> {
-    /// None.
+    /// No client is admitted.
     Closed,
-    /// All that the access rules name, to a standby that refuses their queries.
+    /// Clients that the access rules allow can log in, but the standby rejects their queries.
     Greeting,
-    /// All that the access rules name, but for these.
+    /// Clients that the access rules allow are admitted, except for the listed roles and databases.
     Open(&'a [SyncCommitOverride]),
 }
 
-/// Puts the access list and the settings for `doors` on disk. The server reads both at its next reload.
+/// Writes `pg_hba.conf` and the settings for the given admission mode. They take effect at the next
+/// reload.
 pub(crate) async fn write_admission_files(
     pg: &Postgres,
     doors: ClientAdmission<'_>,
@@ -101,7 +108,8 @@ pub(crate) async fn write_admission_files(
     Ok(pg.modify_files(work).await?)
 }
 
-/// Puts an open list in use, and waits until a stranger is asked for a password.
+/// Admits clients, and waits until a test login is asked for a password, which proves that the
+/// server has reloaded.
 pub(crate) async fn admit_clients(
     pg: &Postgres,
     doors: ClientAdmission<'_>,
@@ -113,7 +121,8 @@ pub(crate) async fn admit_clients(
     loop {
         match link::accepts_clients(&pg.options, by).await? {
             Some(true) => return Ok(()),
-            // Full, and of clients: they got in.
+            // The server has no free connections, but clients are connected, so they are being
+            // admitted.
             None if has_clients(pg, by).await? => return Ok(()),
             _ => wait_for_next_poll(by, "PostgreSQL to accept client connections").await?,
         }
@@ -126,8 +135,8 @@ async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ChangeError> {
     Ok(get(&row, "are_there")?)
 }
 
-/// Puts the closed list in use, waits until a stranger is turned away, and ends all sessions, also
-/// those that are only logging in.
+/// Locks clients out, waits until a test login is rejected, and terminates all client sessions,
+/// including those still authenticating.
 pub(crate) async fn lock_out_clients(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
@@ -140,7 +149,8 @@ pub(crate) async fn lock_out_clients(
         match link::accepts_clients(&pg.options, by).await? {
             Some(false) => break,
             Some(true) => {}
-            // The server is full. Ending the sessions of clients makes room for the question.
+            // The server has no free connections. Terminating client sessions frees one for the
+            // test login.
             None => drop(terminate_client_sessions(pg, &link, postmaster, by).await?),
         }
         wait_for_next_poll(by, "PostgreSQL to reject client connections").await?;
@@ -150,9 +160,9 @@ pub(crate) async fn lock_out_clients(
         postmaster.terminate(*pid).await.map_err(ChangeError::Signal)?;
     }
     loop {
-        // A process that logged in after all is in the view now, and leaves `entering`. Each
-        // process from before was in `entering`, or is in every view until it ends. So one empty
-        // view is enough.
+        // A process that completed its login is now in `pg_stat_activity`, and leaves `entering`.
+        // Every older process is either in `entering` or visible in that view until it exits, so
+        // one empty result is enough.
         if !entering.is_empty() {
             let now = authenticating_backends(&link, postmaster, by).await?;
             entering.retain(|pid| now.contains(pid));
@@ -165,7 +175,8 @@ pub(crate) async fn lock_out_clients(
     }
 }
 
-/// Processes of the server that are in no view: they log in, or start, or never are.
+/// Returns the server processes that are missing from `pg_stat_activity` and may still be
+/// authenticating.
 async fn authenticating_backends(
     link: &SqlSession,
     postmaster: &dyn ServerProcess,
@@ -184,11 +195,12 @@ async fn authenticating_backends(
     Ok(unlisted.filter(|it| may_be_authenticating(&it.title, &cluster)).map(|it| it.pid).collect())
 }
 
-/// Whether a process that stands in no view may be one that logs in. Others stand in none either: the
-/// server's own in some versions, and workers of extensions that use no database (`pg_prewarm`'s leader).
-/// A login is told by where it comes from, which its title has: `[local]`, or an address and a port.
+/// Returns true if a process that is missing from `pg_stat_activity` may be an authenticating
+/// client. Some auxiliary processes and extension workers without a database, such as
+/// `pg_prewarm`'s leader, are missing too. A client is recognized by the origin in its process
+/// title: `[local]`, or an address and a port.
 fn may_be_authenticating(title: &str, cluster: &str) -> bool {
-    // A process has its parent's title until it has read which role logs in.
+    // A new backend keeps the postmaster's title until it has read which role is logging in.
     let Some(title) = title.strip_prefix("postgres: ") else { return true };
     let own = format!("{cluster}: ");
     let title = title.strip_prefix(own.as_str()).unwrap_or(title);

@@ -1,12 +1,11 @@
-//! What `synchronous_commit` is in each process of a server, read from outside.
+//! Reads the value of `synchronous_commit` from the memory of each PostgreSQL process.
 //!
-//! PostgreSQL keeps the setting in a variable of that name, an `int` by the levels of `xact.h` (13
-//! to 18: 0 off, 1 local, 2 remote_write, 3 on, 4 remote_apply), and exports the symbol for
-//! extensions. All processes are forks of the first one, so the variable has one address in all of
-//! them. Nothing is written, and no process is stopped. The agent reads a page of
-//! `/proc/<pid>/mem`. The owner of a process may do that, unless the kernel is told otherwise
-//! (`kernel.yama.ptrace_scope`). The caller first tries the address on a session of its own, and
-//! concludes nothing before that.
+//! PostgreSQL keeps the setting in an exported `int` variable of that name, with the levels of
+//! `xact.h` (versions 13 to 18: 0 off, 1 local, 2 remote_write, 3 on, 4 remote_apply). All backends
+//! are forks of the postmaster, so the variable has the same address in all of them. The agent only
+//! reads `/proc/<pid>/mem`, and neither writes to nor stops a process. A process's owner may do
+//! that unless `kernel.yama.ptrace_scope` forbids it. The caller must verify the address on a
+//! session of its own before trusting any result.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -15,33 +14,34 @@ use std::os::unix::fs::FileExt;
 use crate::procfs;
 
 const SYMBOL: &[u8] = b"synchronous_commit";
-/// Sizes and numbers of ELF, 64 bit, little endian (the gABI).
+/// The magic bytes of a 64-bit little-endian ELF file. This and the following constants come from
+/// the ELF gABI.
 const ELF_MAGIC: &[u8] = b"\x7fELF\x02\x01";
 const SECTION_BYTES: usize = 64;
 const SYMBOL_BYTES: usize = 24;
 const DYNSYM: u32 = 11;
 const ET_EXEC: u16 = 2;
 
-/// Where the variable is, in which server.
+/// The address of the `synchronous_commit` variable in the processes of one running server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VariableAddress {
     postmaster: i32,
-    /// When that process began, in ticks since boot: pids come again.
+    /// Start time of the postmaster in clock ticks since boot. It guards against the reuse of pids.
     start_ticks: u64,
     address: u64,
 }
 
-/// One process of the server.
+/// A PostgreSQL process, with its pids outside and inside the server's PID namespace.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BackendProcess {
-    /// Its pid on this host.
+    /// The pid as the host sees it.
     pub(crate) host_pid: i32,
-    /// What the server itself calls it.
+    /// The pid as PostgreSQL sees it, inside its PID namespace.
     pub(crate) namespace_pid: i32,
 }
 
 impl VariableAddress {
-    /// Looks it up in the program that the process runs.
+    /// Finds the variable's address from the symbol table of the postmaster's executable.
     pub(crate) fn find(postmaster: i32) -> Result<Self, String> {
         let start_ticks =
             process_start_ticks(postmaster).ok_or("the postmaster process has exited")?;
@@ -54,7 +54,7 @@ impl VariableAddress {
         Ok(Self { postmaster, start_ticks, address: base.wrapping_add(value) })
     }
 
-    /// Whether it is still that server.
+    /// Returns true if this address was found for the same postmaster process.
     pub(crate) fn belongs_to(&self, postmaster: i32) -> bool {
         self.postmaster == postmaster && process_start_ticks(postmaster) == Some(self.start_ticks)
     }
@@ -62,11 +62,12 @@ impl VariableAddress {
 
 fn process_start_ticks(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(procfs::path(pid, "stat")).ok()?;
-    // The name, in brackets, may have anything in it; the start is field 22 of all.
+    // The start time is field 22. Fields are counted from the last parenthesis, because the process
+    // name may contain any character.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
-/// Where the program begins in the process.
+/// Returns the address at which the executable is mapped in the process.
 fn load_address(pid: i32) -> Result<u64, String> {
     let exe = fs::read_link(procfs::path(pid, "exe")).map_err(|e| e.to_string())?;
     let exe = exe.to_string_lossy();
@@ -82,15 +83,15 @@ fn load_address(pid: i32) -> Result<u64, String> {
     u64::from_str_radix(start, 16).map_err(|e| e.to_string())
 }
 
-/// The processes that the first one has made. A process that comes or goes meanwhile may hide
-/// another one. The next look, a moment later, sees both. A caller that must not miss any process
-/// asks [`crate::ServerProcess::children`] instead.
+/// Returns the postmaster's child processes. A process that starts or exits meanwhile may cause
+/// another to be missed until the next call. A caller that must not miss any process should use
+/// [`crate::ServerProcess::children`].
 pub(crate) fn processes(postmaster: i32) -> Result<Vec<BackendProcess>, String> {
-    // One that has ended meanwhile has no session.
+    // A process that has exited meanwhile has no session, so it is skipped.
     Ok(children(postmaster)?.into_iter().filter_map(process).collect())
 }
 
-/// The pids of those processes on this host.
+/// Returns the host pids of the postmaster's children.
 pub(crate) fn children(postmaster: i32) -> Result<Vec<i32>, String> {
     let path = procfs::path(postmaster, &format!("task/{postmaster}/children"));
     let text =
@@ -98,7 +99,7 @@ pub(crate) fn children(postmaster: i32) -> Result<Vec<i32>, String> {
     Ok(text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
-/// The process with this pid on the host; `None`: it is gone.
+/// Looks up a process by its host pid. Returns `None` if it has exited.
 pub(crate) fn process(pid: i32) -> Option<BackendProcess> {
     let status = fs::read_to_string(procfs::path(pid, "status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
@@ -108,7 +109,7 @@ pub(crate) fn process(pid: i32) -> Option<BackendProcess> {
     })
 }
 
-/// What the process has; `None`: it is gone.
+/// Reads the process's `synchronous_commit` level. Returns `None` if the process has exited.
 pub(crate) fn read_commit_level(known: &VariableAddress, pid: i32) -> Result<Option<i32>, String> {
     let mut bytes = [0; 4];
     let read = File::open(procfs::path(pid, "mem"))
@@ -118,7 +119,7 @@ pub(crate) fn read_commit_level(known: &VariableAddress, pid: i32) -> Result<Opt
         Err(e) if e.kind() == ErrorKind::PermissionDenied => Err(format!(
             "the agent is not permitted to read the memory of PostgreSQL's processes: {e}"
         )),
-        // Its memory is gone before its entry is.
+        // An exiting process loses its memory before its `/proc` entry disappears.
         Err(_) => Ok(None),
     }
 }
@@ -139,7 +140,8 @@ fn usize_at(image: &[u8], from: usize) -> Option<usize> {
     bytes_at(image, from).map(u64::from_le_bytes)?.try_into().ok()
 }
 
-/// Value of the exported variable, and whether the program lies where it was linked for.
+/// Returns the variable's symbol value, and whether the executable is loaded at a fixed address
+/// (not position-independent).
 fn find_symbol(image: &[u8]) -> Option<(u64, bool)> {
     if !image.starts_with(ELF_MAGIC) {
         return None;
@@ -160,7 +162,7 @@ fn find_symbol(image: &[u8]) -> Option<(u64, bool)> {
     content(dynamic)?.chunks_exact(SYMBOL_BYTES).find_map(|entry| {
         let name = names.get(usize::try_from(u32_at(entry, 0)?).ok()?..)?;
         let is_it = name.strip_prefix(SYMBOL)?.first() == Some(&0);
-        // Defined here, and an `int`.
+        // The symbol must be defined in this executable and have the size of an `int`.
         let (section, value, bytes) =
             (u16_at(entry, 6)?, bytes_at(entry, 8).map(u64::from_le_bytes)?, usize_at(entry, 16)?);
         (is_it && section != 0 && bytes == 4).then_some((value, is_fixed))

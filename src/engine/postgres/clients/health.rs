@@ -1,7 +1,9 @@
-//! What the application would meet on this instance: a login to each database, and the service's own check.
+//! Checks whether the application could use this instance, by logging in to each database and
+//! running the service's declared health check.
 //!
-//! The standbys have the primary's data, and other hosts. A locale, a library or an extension that only one
-//! host lacks shows at the application's first login, and not in the agent's own database.
+//! Standbys have the primary's data but run on other hosts. A locale, library or extension that one
+//! host lacks does not affect the agent's own database, so it would otherwise be noticed only at
+//! the application's first login.
 
 use std::io::ErrorKind::{HostUnreachable, InvalidData, NetworkUnreachable, TimedOut};
 use std::time::Duration;
@@ -22,14 +24,16 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::options::HbaRuleSet;
 
-/// The bound on one database.
+/// Timeout for checking one database.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first version that records the version of a database's collation.
+/// The first PostgreSQL version that records the version of a database's collation.
 const COLLATION_VERSION_SINCE: u32 = 15;
-/// Classes of SQLSTATE that speak of the host: a bad value, a file, the configuration, an internal error. A
-/// missing right, a full server or a database that was just dropped say nothing of the application's login.
+/// SQLSTATE classes that indicate a problem with the host: data exception, system error,
+/// configuration file error and internal error. Errors such as a missing privilege, too many
+/// connections or a dropped database say nothing about the application's login.
 const HOST_ERROR_CLASSES: [&str; 4] = ["22", "58", "F0", "XX"];
-/// PostgreSQL refuses writes at 2.14 billion, and an emergency vacuum begins at 1.6 billion.
+/// Transaction ID age above which a database is reported. PostgreSQL refuses writes at 2.14
+/// billion, and an emergency vacuum begins at 1.6 billion.
 const WRAPAROUND_WARNING_AGE: i32 = 1_800_000_000;
 
 const HEALTH_INPUTS_SQL: &str = "SELECT concat(pg_postmaster_start_time(),
@@ -57,16 +61,17 @@ const HOST_DIFFERENCES_SQL: &str = "WITH used AS MATERIALIZED (SELECT oid, colln
       pg_collation_actual_version(oid)) FROM used
     WHERE collversion <> pg_collation_actual_version(oid)";
 
-/// The libraries of the functions in C. PostgreSQL loads one only at the first call.
+/// Query for the libraries of C functions. PostgreSQL loads such a library only at the first call.
 const FUNCTION_LIBRARIES_SQL: &str =
     "SELECT DISTINCT probin AS name FROM pg_proc WHERE probin IS NOT NULL AND oid >= 16384";
-/// A dictionary reads its files only at its first use. Those of `initdb` come with the server.
+/// Query that exercises each user-defined text search dictionary, because a dictionary reads its
+/// files only on first use. The built-in ones ship with the server.
 const DICTIONARY_TEST_SQL: &str = "SELECT count(ts_lexize(oid::regdictionary, 'a')) FROM pg_ts_dict
     WHERE oid >= 16384 AND dicttemplate NOT IN (SELECT oid FROM pg_ts_template WHERE tmplname = 'thesaurus')";
-/// The time for a trial login to another instance.
+/// Timeout for a test login to another instance.
 const PEER_LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The server's words, if the error is the host's.
+/// Returns the server's error message if the error indicates a problem with the host.
 fn host_error_message(error: &SqlError) -> Option<String> {
     let (SqlError::Connect(source) | SqlError::Statement { source, .. }) = error else {
         return None;
@@ -78,10 +83,10 @@ fn host_error_message(error: &SqlError) -> Option<String> {
 }
 
 impl Postgres {
-    /// A text that changes when [`Self::health`] is worth another run.
+    /// Returns a fingerprint that changes when [`Self::health`] should be run again.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// When the server does not respond.
     pub async fn health_inputs(&self) -> Result<String, SqlError> {
         let by = Instant::now() + CHECK_TIMEOUT;
         let row = self
@@ -96,7 +101,8 @@ impl Postgres {
         Ok(format!("{} {lists:?} {lacking:?}", get::<&str>(&row, "inputs")?))
     }
 
-    /// The files and maps that a setting or an access rule names, and this host lacks.
+    /// Returns a message for each file or user name map that a setting or an access rule refers to
+    /// and this host lacks.
     async fn missing_referenced_files(&self, asked: Parameters) -> Result<Vec<String>, SqlError> {
         let found = self.run_file_io(move |options, _| {
             let (settings, rules) =
@@ -114,13 +120,14 @@ impl Postgres {
         Ok(found.await?)
     }
 
-    /// Logs in to each database that takes connections, and tries the libraries that a login would load.
+    /// Logs in to each database that allows connections, and tests the libraries that a login would
+    /// load.
     ///
     /// # Errors
-    /// When the server does not answer the agent.
+    /// When the server does not respond to the agent.
     pub async fn health(&self) -> Result<DatabaseHealth, SqlError> {
         let by = Instant::now() + CHECK_TIMEOUT;
-        // A new session, because a process remembers that a locale was missing.
+        // Use a new session, because a backend remembers that a locale was missing.
         let link = SqlSession::open(&self.options, AGENT_ROLE, SessionPurpose::Facts, by).await?;
         let databases = link.rows("list the databases", DATABASES_SQL, by).await?;
         let of_roles = link.rows("list the libraries of roles", ROLE_LIBRARIES_SQL, by).await?;
@@ -149,7 +156,7 @@ impl Postgres {
         health.mismatches.extend(self.md5_roles(&link, by).await?);
         let mut asked =
             self.run_file_io(|options, _| alter_system::requested_settings(options)).await?;
-        // The keytab has a default that differs from package to package.
+        // Ask PostgreSQL for the keytab's path, because the default differs between packages.
         if named_files::need_keytab(&HbaRuleSet::configured(&self.options).clients) {
             let (dir, key) = (&self.options.data_dir, named_files::KEYTAB_SETTING);
             let keytab = trial_start::configured_value(self.programs(), dir, None, key).await?;
@@ -171,7 +178,8 @@ impl Postgres {
         Ok(health)
     }
 
-    /// The roles of an outside primary that its copy's rules would lock out. Only a superuser sees them.
+    /// On a standby of an external primary, reports the roles with md5 passwords that the access
+    /// rules would lock out. Only a superuser can see these passwords.
     async fn md5_roles(&self, link: &SqlSession, by: Instant) -> Result<Option<String>, SqlError> {
         let takes_md5 =
             HbaRuleSet::configured(&self.options).clients.iter().any(|it| it.contains("md5"));
@@ -187,8 +195,9 @@ impl Postgres {
         }))
     }
 
-    /// What this host has otherwise than the database expects. The error has the words with which the server
-    /// would refuse the application; `None`: the check has found out nothing.
+    /// Returns the ways in which this host differs from what the database expects, such as
+    /// collation versions and missing extensions. `Err(Some)` holds the error that the application
+    /// would get, and `Err(None)` means that the check was inconclusive.
     async fn host_differences(
         &self,
         own: &SqlSession,
@@ -211,7 +220,8 @@ impl Postgres {
                     .map_err(judged)?
             }
             Err(Some(why)) => return Err(Some(why)),
-            // The site may have revoked CONNECT. Any session can still try the locale.
+            // The operator may have revoked CONNECT on this database. The locale can still be
+            // tested from any session.
             Err(None) => {
                 let sql = "set_config('lc_time', datcollate, true) || set_config('lc_time', datctype, true)";
                 let tried = own.rows("try the locale", &of_database(sql), by).await;
@@ -238,7 +248,8 @@ impl Postgres {
         Ok(differing.chain(lacking).collect())
     }
 
-    /// The files that the database names, and this host lacks.
+    /// Returns a message for each library or dictionary file that the database needs and this host
+    /// lacks.
     async fn missing_database_files(&self, link: &SqlSession, by: Instant) -> Vec<String> {
         let rows =
             link.rows("list the libraries", FUNCTION_LIBRARIES_SQL, by).await.unwrap_or_default();
@@ -246,7 +257,8 @@ impl Postgres {
         let mut found = Vec::new();
         let dir = libraries::find_libdir(self.programs());
         for name in names {
-            // Another name is searched along `dynamic_library_path`, which the agent's role cannot read.
+            // Other names are resolved through `dynamic_library_path`, which the agent's role
+            // cannot read, so they are skipped.
             let path = match (name.strip_prefix("$libdir/"), &dir) {
                 (Some(rest), Some(dir)) => dir.join(rest).into_os_string(),
                 _ if name.starts_with('/') => name.clone().into(),
@@ -263,8 +275,8 @@ impl Postgres {
         found
     }
 
-    /// Logs in to another instance with both roles that following it needs. A server that is
-    /// down, starts or is full says nothing about that way.
+    /// Tests logins to another instance with the rewind and replication roles, which are needed to
+    /// follow it. A server that is down, starting or out of connections is not reported as a fault.
     pub async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault> {
         let by = Instant::now() + PEER_LOGIN_TIMEOUT;
         let logins = async {
@@ -282,7 +294,8 @@ impl Postgres {
             Ok::<_, SqlError>(())
         };
         let error = logins.await.err()?;
-        // A copy of an outside primary lacks the roles. The way and the certificates are tried all the same.
+        // A standby of an external primary does not have Regent's roles yet. The login has still
+        // tested the network and the certificates.
         let no_role = Some(&SqlState::INVALID_PASSWORD);
         let lacks_role = matches!(&error, SqlError::Connect(it) if it.code() == no_role);
         if lacks_role && self.options.borrowed().is_some() {
@@ -297,7 +310,7 @@ impl Postgres {
         let is_silent = match (&error, kind) {
             (SqlError::TimedOut(_), _) => true,
             (_, Some(TimedOut | HostUnreachable | NetworkUnreachable)) => true,
-            // The TLS library reports a certificate that it refuses so.
+            // This is how the TLS library reports a rejected certificate.
             (_, Some(InvalidData)) => false,
             _ if error.login_rejection() == Some(LoginRejection::Refused) => false,
             _ => return None,
@@ -313,8 +326,8 @@ impl Postgres {
         Some(PeerFault { is_silent, why })
     }
 
-    /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
-    /// fails.
+    /// Runs the service's health check as a client of `own`, the instance's declared address.
+    /// Returns the reason for a failure, or `None` if the check passes.
     pub async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String> {
         let by = Instant::now() + Duration::from_millis(check.timeout_ms);
         let mut config = Config::new();
@@ -328,7 +341,7 @@ impl Postgres {
             .application_name("regent check")
             .options(options);
         let user = check.user.clone();
-        // The site's rules may let the role in without a password.
+        // The password is optional, because the access rules may admit the role without one.
         if let Ok(password) =
             self.run_file_io(move |it, _| passfile::password(&it.passfile, &user)).await
         {

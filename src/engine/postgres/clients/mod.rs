@@ -1,4 +1,5 @@
-//! What the application meets: whether it is let in, its `synchronous_commit`, and its health checks.
+//! Everything that concerns application clients: admitting or rejecting their connections,
+//! monitoring their `synchronous_commit` setting, and health checks.
 
 pub(super) mod admission;
 pub(super) mod backend_memory;

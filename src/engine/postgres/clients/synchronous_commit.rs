@@ -1,15 +1,15 @@
-//! Sessions of clients whose commits wait for less than the names ask for, as far as that can be seen
-//! from outside, and their end (protocol.md D, `SyncSetTampered`).
+//! Finds and terminates client sessions that have lowered `synchronous_commit`, so that their
+//! commits do not wait for the synchronous standbys (`SyncSetTampered`).
 //!
-//! PostgreSQL shows what a session has `SET` only to that session: no view, no log line and no
-//! event trigger tells another one. Two things are left, and this module looks at both:
+//! PostgreSQL shows a session's `SET` values only to that session; no view, log line or event
+//! trigger reveals them. So this module checks two things:
 //!
-//! - what each process of the server has in its own variable ([`crate::postgres::clients::backend_memory`]):
-//!   all that lasts from one look to the next, whatever way it was set;
-//! - the text of the last statement in `pg_stat_activity`: what a transaction did for itself
-//!   (`SET LOCAL`), if the text names it and is still there.
+//! - the variable in each backend's memory ([`crate::postgres::clients::backend_memory`]), which
+//!   reveals any value that is in effect during a check, however it was set;
+//! - the text of the last statement in `pg_stat_activity`, which can reveal a `SET LOCAL`.
 //!
-//! A transaction that lowers it inside a function and is over between two looks is seen by neither.
+//! A transaction that lowers the setting inside a function and ends between two checks is not
+//! detected.
 
 use std::time::{Duration, SystemTime};
 
@@ -24,11 +24,11 @@ use crate::postgres::connection::link::{SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::AGENT_ROLE;
 
-/// The sessions of clients, and whether the last statement of each says that it lowers its own
-/// commits. A statement that lowers them for a role or a database does not count here. It changes
-/// nothing in its own session, and is reported as an [`Override`].
+/// Query for the client sessions, and whether each one's last statement lowers its own
+/// `synchronous_commit`. Statements that lower it for a role or a database are excluded, because
+/// they do not affect their own session and are reported as an [`SyncCommitOverride`].
 ///
-/// The names of role and database cost joins, so [`OWNERS`] has them.
+/// Role and database names need joins, so they are read separately by [`SESSION_OWNERS_SQL`].
 const SESSIONS_SQL: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.state_change END AS idle_since,
   (a.state <> 'idle' OR a.state_change > clock_timestamp() - interval '3 s')
     AND strpos(lower(a.query COLLATE "C"), 'synchronous_commit') > 0
@@ -37,28 +37,31 @@ const SESSIONS_SQL: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.st
     AND a.query !~* '\mcreate\s+(or|function|procedure)\M' AS says
   FROM pg_stat_get_activity(NULL) a
   WHERE a.backend_type = 'client backend' AND NOT starts_with(pg_get_userbyid(a.usesysid), 'regent_')"#;
-/// The sessions of an upgrade lower their own commits, and acknowledge nothing to a client.
+/// Query for the role and database of each client session. An upgrade's sessions are excluded: they
+/// lower `synchronous_commit`, but acknowledge nothing to a client.
 const SESSION_OWNERS_SQL: &str = r"SELECT a.pid, a.usename::text AS role, coalesce(a.datname::text, '') AS db,
   coalesce(r.rolsuper, true) AS by_signal
   FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'client backend' AND a.usename NOT LIKE 'regent\_%'
     AND (a.application_name = 'regent cutover' AND r.rolsuper AND a.client_addr IS NULL) IS NOT TRUE";
 
-/// The sessions of clients if all are idle, each with the end of its last statement.
+/// The pid of each client session and the time since which it has been idle, or `None` if any
+/// session is active.
 type IdleSessions = Option<Vec<(i32, SystemTime)>>;
 
-/// How the processes of a server are looked into.
+/// Cached state for reading `synchronous_commit` from the memory of a server's backends.
 pub(crate) struct CommitLevelProbe {
     address: VariableAddress,
-    /// The sessions before the last look, if that found no lowered one. Only a statement changes the
-    /// variable: an idle session does not even reload.
+    /// The idle sessions at the last check, if that found no lowered setting. While they stay idle,
+    /// the check can be skipped, because an idle session does not even process a reload.
     last_clean_sessions: IdleSessions,
 }
 
-/// How long it may take to find and try the variable, once for each start of the server.
+/// Timeout for finding and verifying the variable's address, which is done once per server start.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Finds the variable, and checks on a session of our own that it follows the setting.
+/// Finds the variable's address, and verifies on the agent's own session that its value follows the
+/// setting.
 async fn locate_variable(pg: &Postgres, postmaster: i32) -> Result<VariableAddress, String> {
     let by = Instant::now() + LOCATE_TIMEOUT;
     let found = blocking(move || VariableAddress::find(postmaster)).await?;
@@ -100,7 +103,8 @@ async fn blocking<T: Send + 'static>(
     regent_tasks::spawn_blocking(work).await.map_err(|e| e.to_string())?
 }
 
-/// The processes of the server with a level below `on`, by their own pids.
+/// Returns the namespace pid and the level of each backend whose `synchronous_commit` is below
+/// `on`.
 async fn lowered_levels(
     pg: &Postgres,
     postmaster: i32,
@@ -119,7 +123,8 @@ async fn lowered_levels(
         let all = children(postmaster)?;
         let mut levels = Vec::new();
         for &pid in &all {
-            // The inner pid costs more to read than the level, and is seldom needed.
+            // Read the namespace pid only if needed, because that costs more than reading the
+            // level.
             if let Some(level) =
                 read_commit_level(&known, pid)?.filter(|it| lowered_level_name(*it).is_some())
                 && let Some(process) = process(pid)
@@ -127,7 +132,8 @@ async fn lowered_levels(
                 levels.push((process.namespace_pid, level));
             }
         }
-        // A process that ends while the kernel makes the list may hide another one.
+        // List the children again, because a process that exits while the kernel builds the list
+        // may hide another one.
         Ok((levels, children(postmaster)? == all))
     })
     .await?;
@@ -135,7 +141,7 @@ async fn lowered_levels(
     Ok(levels)
 }
 
-/// The word of a level below `on`.
+/// Returns the setting's value for a level below `on`, and `None` for other levels.
 fn lowered_level_name(level: i32) -> Option<&'static str> {
     match level {
         0 => Some("off"),
@@ -145,7 +151,7 @@ fn lowered_level_name(level: i32) -> Option<&'static str> {
     }
 }
 
-/// Looks once.
+/// Checks once for client sessions that have lowered `synchronous_commit`.
 pub(crate) async fn find_lowered_sessions(
     pg: &Postgres,
     postmaster: Option<i32>,
@@ -172,7 +178,7 @@ pub(crate) async fn find_lowered_sessions(
     if levels.is_empty() && saying.is_empty() {
         return Ok(LoweredSessionScan { sessions, inspection_error });
     }
-    // Read after the levels: a process that has ended meanwhile has no session any more.
+    // The owners are read after the levels, so a process that has exited meanwhile is not reported.
     for row in &link.prepared_rows("read the owners of sessions", SESSION_OWNERS_SQL, by).await? {
         let pid: i32 = get(row, "pid")?;
         let level = levels.iter().find(|(inside, _)| *inside == pid).map(|(_, level)| *level);
@@ -192,9 +198,9 @@ pub(crate) async fn find_lowered_sessions(
     Ok(LoweredSessionScan { sessions, inspection_error })
 }
 
-/// From here on refuses the given roles and databases. Ends their sessions, and those that lower
-/// their own commits. A waiting backend is ended as well: its client gets no answer, and so no
-/// promise.
+/// Rejects new connections for the given roles and databases. Terminates their sessions, and the
+/// sessions that lowered `synchronous_commit`. Terminating a backend that is waiting to commit is
+/// safe, because its client receives no acknowledgement.
 pub(crate) async fn lock_out_lowered_sessions(
     pg: &Postgres,
     refused: &[SyncCommitOverride],
@@ -218,7 +224,8 @@ pub(crate) async fn lock_out_lowered_sessions(
             continue;
         }
         if get::<bool>(row, "by_signal")? {
-            // A session of a superuser is not this role's to end.
+            // The agent's role may not terminate a superuser's session, so the process is signalled
+            // instead.
             postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
         } else {
             let sql = format!("SELECT pg_terminate_backend({pid}) AS told");

@@ -1,8 +1,10 @@
-//! `--deep`: PostgreSQL's `amcheck` looks for damage in the tables and B-tree indexes of each server.
+//! Implements `--deep`: runs PostgreSQL's `amcheck` to find corruption in the tables and B-tree
+//! indexes of each server.
 //!
-//! `verify_heapam` must never get `check_toast`. PostgreSQL's manual warns that this option can crash a
-//! server whose TOAST table is damaged, and any server may be the primary by then. So TOAST tables and their
-//! indexes are checked as relations of their own, and an ordinary read follows the pointers into them.
+//! `verify_heapam` must never be called with `check_toast`. The PostgreSQL manual warns that this
+//! option can crash a server whose TOAST table is corrupt, and any server may be the primary by
+//! then. Instead, TOAST tables and their indexes are checked as separate relations, and an ordinary
+//! read follows the pointers into them.
 
 use regent_core::verify::DatabaseAspect;
 
@@ -24,12 +26,12 @@ const AMCHECK_FUNCTIONS_SQL: &str = "SELECT extnamespace::regnamespace::text AS 
 const CHECKED_RELATIONS_SQL: &str = "FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
   LEFT JOIN pg_index ON indexrelid = c.oid WHERE relpersistence = 'p'
     AND (relkind IN ('r', 'm', 't') OR relkind = 'i' AND relam = 403 AND indisvalid AND indisready)";
-/// The schemas of the application.
+/// SQL condition that selects the application's schemas.
 pub(super) const APPLICATION_SCHEMAS_SQL: &str =
     "nspname !~ '^(pg_catalog|pg_toast|information_schema|regent|regent_upgrade)$'";
 
 impl Comparison<'_> {
-    /// Checks the present database on each server.
+    /// Checks the current database for corruption on each server.
     pub async fn amcheck(&mut self) {
         for at in self.active_servers() {
             for done in [self.amcheck_on(at).await, self.scan_indexes(at).await] {
@@ -48,7 +50,7 @@ impl Comparison<'_> {
         let found = self.readers[at].query(AMCHECK_FUNCTIONS_SQL).await?.pop();
         let may = |column| found.as_ref().is_some_and(|row| get(row, column).unwrap_or(false));
         let Some(row) = found.as_ref().filter(|_| may("checks_indexes")) else {
-            // A database without tables of its own, such as `template1`, needs no extension.
+            // A database without user tables, such as `template1`, does not need the extension.
             let any =
                 format!("SELECT {CHECKED_RELATIONS_SQL} AND {APPLICATION_SCHEMAS_SQL} LIMIT 1");
             if self.readers[at].query(&any).await?.is_empty() {
@@ -78,7 +80,8 @@ impl Comparison<'_> {
         self.check_relations(at, &schema, checks_tables).await
     }
 
-    /// `schema` is that of the extension.
+    /// Checks each table and B-tree index on one server. `schema` is the schema of the `amcheck`
+    /// extension.
     async fn check_relations(
         &mut self,
         at: usize,
@@ -111,7 +114,7 @@ impl Comparison<'_> {
                                on_error_stop => true, check_toast => false) LIMIT 1"
                         )
                     }),
-                    // Where there are copies, the comparison of the rows has read each large value.
+                    // If there are copies, the row comparison has already read every TOASTed value.
                     (self.copies.is_empty() && get(row, "has_toast")?).then(|| {
                         format!("SELECT NULL::text, count(concat(t.*)) FROM ONLY {name} t")
                     }),
@@ -134,7 +137,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// Records the result of one check of a relation. Only a relation that is gone may fail without a word.
+    /// Records the result of checking one relation. A failed check is ignored only if the relation
+    /// has been dropped meanwhile.
     pub(super) async fn record_check_result(
         &mut self,
         at: usize,

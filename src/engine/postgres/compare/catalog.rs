@@ -1,7 +1,9 @@
-//! The catalogs as entries with a name and a value: schema, roles, rights and settings.
+//! Compares the system catalogs as entries with a name and a value: schema, roles, privileges and
+//! settings.
 //!
-//! An entry has a part that a report may show, and a hidden part such as a function's body or a password.
-//! Entries name objects and never number them, so they also fit a copy with other numbers.
+//! Each entry has a part that a report may show, and a hidden part such as a function body or a
+//! password. Entries identify objects by name and never by OID, so they also work for a copy whose
+//! OIDs differ.
 
 use futures::future::join_all;
 use postgres_protocol::escape::escape_literal;
@@ -12,25 +14,27 @@ use super::{ComparedCopyKind, Comparison, SOURCE};
 use crate::postgres::connection::link::get;
 
 const REGENT_ROLES_PATTERN: &str = "'^regent_(agent|replication|rewind|link|refill)$'";
-/// A dump and its restore move the cast of `ARRAY[..]::text[]` to the elements, as in each `IN` on a
-/// `varchar`. This matches both kinds of casts. The first group keeps a literal whole.
+/// Regular expression that matches casts of an array and of its elements. A dump and restore moves
+/// the cast of `ARRAY[..]::text[]` to the elements, as in every `IN` on a `varchar`. The first
+/// group skips string literals.
 const ARRAY_CASTS_PATTERN: &str = r#"$re$(?x) ('[^']*')
   | (\]) ::(?:[a-z0-9_ .]|"[^"]*"|\([0-9,]+\))+ \[\]
   | (?: ::(?:[a-z0-9_ .]|"[^"]*"|\([0-9,]+\))+ )+ (?= (?:,[^][]*)? \])$re$"#;
-/// Makes the statement for one sum of all catalogs. A row of PostgreSQL's own objects counts by its writer
-/// alone.
+/// Query that generates the SQL for one checksum over all catalogs. A row of a built-in object
+/// contributes only its `xmin`.
 const CATALOG_CHECKSUM_SQL: &str = "SELECT 'SELECT sum(hash)::text AS sum FROM (' || string_agg(format(
     'SELECT hashtextextended(CASE WHEN %I >= 16384 THEN x::text ELSE %L END, xmin::text::int8) FROM %I x',
     attname, '', relname), ' UNION ALL ') || ') every (hash)' AS sql
   FROM pg_class c JOIN pg_attribute ON (attrelid, attnum, atttypid) = (c.oid, 1, 26)
   WHERE relnamespace = 11 AND relkind = 'r' AND relname !~ '^pg_(statistic|statistic_ext_data|largeobject)$'";
 
-/// The statements for the entries of one comparison.
+/// Builds the SQL that lists the catalog entries for one comparison.
 pub(super) struct CatalogQueries<'e> {
     pub copy_kind: &'e ComparedCopyKind,
     /// The oldest major version among the servers.
     pub version: i32,
-    /// Roles, databases and tablespaces belong to no database, so only one database has their entries.
+    /// True if roles, databases and tablespaces are included. They are cluster-wide, so they are
+    /// compared in only one database.
     pub with_shared: bool,
     pub sees_passwords: bool,
 }
@@ -44,12 +48,13 @@ impl CatalogQueries<'_> {
         *self.copy_kind == ComparedCopyKind::Physical
     }
 
-    /// `raw` on a physical copy; nothing elsewhere.
+    /// Returns the SQL expression `raw` as text for a physical copy, and `NULL` otherwise.
     pub fn physical_only_sql(&self, raw: &str) -> String {
         if self.is_physical() { format!("({raw})::text") } else { "NULL".to_owned() }
     }
 
-    /// A definition: as it is stored on a physical copy, and as PostgreSQL prints it in a site.
+    /// Returns the SQL for an object's definition: the stored form on a physical copy, and the
+    /// printed form for the other site of an active-active pair.
     pub fn definition_sql(&self, raw: &str, printed: &str) -> String {
         match self.copy_kind {
             ComparedCopyKind::Site { .. } => {
@@ -59,7 +64,7 @@ impl CatalogQueries<'_> {
         }
     }
 
-    /// The condition that a schema is the application's.
+    /// Returns the SQL condition that a schema is included in the comparison.
     pub fn schema_condition(&self, space: &str) -> String {
         let system = if self.is_physical() { "" } else { "pg_catalog|information_schema|" };
         format!(
@@ -68,13 +73,15 @@ impl CatalogQueries<'_> {
         )
     }
 
-    /// The rows of `pg_class c` that are compared. A drill makes its probe table in one site only.
+    /// Returns the SQL condition for the rows of `pg_class c` that are compared. A drill's probe
+    /// table is excluded, because it exists in only one site.
     pub fn relation_condition(&self) -> String {
         let visible = self.schema_condition("c.relnamespace");
         format!("c.oid >= 16384 AND c.relname !~ '^regent_drill_probe' AND {visible}")
     }
 
-    /// The privileges of an ACL, without grantors. Version 17 adds MAINTAIN to each `GRANT ALL`.
+    /// Returns SQL that prints an ACL's privileges without grantors. MAINTAIN is ignored after an
+    /// upgrade, because PostgreSQL 17 adds it to every `GRANT ALL`.
     fn privileges(&self, acl: &str) -> String {
         let newer = if *self.copy_kind == ComparedCopyKind::Upgraded { "MAINTAIN" } else { "" };
         format!(
@@ -88,7 +95,8 @@ impl CatalogQueries<'_> {
         )
     }
 
-    /// In a site the objects of an extension share one name, so they do not crowd out other differences.
+    /// Returns the SQL for one entry per database object. When two sites are compared, all objects
+    /// of an extension share one name, so that they do not crowd out other differences.
     fn object_entries_sql(&self, value: &str, condition: &str) -> String {
         let is_site = matches!(self.copy_kind, ComparedCopyKind::Site { .. });
         format!(
@@ -201,7 +209,8 @@ impl CatalogQueries<'_> {
         ]
     }
 
-    /// Values may be secrets of the application. A dump changes the quotes and the blanks of a list.
+    /// Returns the SQL for role and database settings. The values are hidden because they may be
+    /// secrets. Quotes and spaces are ignored because a dump changes them in lists.
     fn settings(&self) -> Vec<String> {
         let here = match self.copy_kind {
             ComparedCopyKind::Site { .. } => "(setdatabase = 0 OR datname = current_database())",
@@ -217,7 +226,7 @@ impl CatalogQueries<'_> {
         )]
     }
 
-    /// The listings of all aspects that the catalogs have.
+    /// Returns one listing for each aspect of the catalogs.
     pub fn listings(&self) -> Vec<RowListing> {
         let sequences = format!(
             "SELECT format('sequence %s', seqrelid::regclass), concat_ws(' ', seqtypid::regtype, 'by', \
@@ -254,8 +263,8 @@ impl CatalogQueries<'_> {
     }
 }
 
-/// The same entries as each version prints them. A new keyword gets quotes as a name, and from version 17 on
-/// the type `json` is a keyword, and has no schema.
+/// Wraps an entry query so that all PostgreSQL versions print the same text. A name that has become
+/// a keyword gets quoted, and from version 17 on the type `json` is a keyword and has no schema.
 fn normalize_keywords(sql: &str) -> String {
     let plain = ["name", "shown", "hidden"].map(|column| {
         format!(
@@ -269,7 +278,7 @@ fn normalize_keywords(sql: &str) -> String {
     )
 }
 
-/// The entries of these statements, each with the columns `name, shown, hidden, version`.
+/// Combines queries with the columns `name, shown, hidden, version` into one listing.
 fn listing(aspect: DatabaseAspect, statements: &[String]) -> RowListing {
     let typed = statements.iter().map(|sql| {
         format!(
@@ -282,7 +291,7 @@ fn listing(aspect: DatabaseAspect, statements: &[String]) -> RowListing {
     RowListing {
         aspect,
         object: String::new(),
-        // An object that is dropped meanwhile has no name.
+        // An object that is dropped during the query has a null name.
         from: format!("(SELECT * FROM ({all} OFFSET 0) named WHERE name IS NOT NULL) entries"),
         split: RowSplit::Buckets("hashtextextended(name, 0)".to_owned()),
         updates_change_key: false,
@@ -300,7 +309,8 @@ impl Comparison<'_> {
         let with_shared = is_site || self.database == "postgres";
         let sql = "SELECT has_table_privilege('pg_authid', 'SELECT') AS may";
         let asked = self.readers[SOURCE].query_one(sql).await.and_then(|row| get(&row, "may"));
-        // The same password has another salt in each site.
+        // Passwords are not compared between sites, because the same password has a different salt
+        // in each.
         let sees_passwords = !is_site && asked.unwrap_or(false);
         if with_shared && !is_site && !sees_passwords {
             let why = format!(
@@ -320,7 +330,7 @@ impl Comparison<'_> {
         .listings()
     }
 
-    /// Compares the catalogs of the present database.
+    /// Compares the system catalogs of the current database.
     pub async fn compare_catalogs(&mut self) {
         (self.progress)(format!("comparing the catalogs: database {}", self.database));
         if self.copy_kind == ComparedCopyKind::Physical
@@ -334,8 +344,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// Whether each server has the same rows in its catalogs. That takes a sixth of the time of the entries,
-    /// which then only have to name a difference.
+    /// Returns whether all servers have identical catalog rows. This takes a sixth of the time of
+    /// comparing entries, which is then needed only to identify a difference.
     async fn has_same_catalog_rows(&mut self) -> Option<bool> {
         let sql: String =
             get(&self.readers[SOURCE].query_one(CATALOG_CHECKSUM_SQL).await.ok()?, "sql").ok()?;
@@ -349,8 +359,9 @@ impl Comparison<'_> {
         Some(sums.iter().all(|sum| sum.is_some() && *sum == sums[0]))
     }
 
-    /// Compares the servers' defaults for sessions, which a failover would change under the application.
-    /// Settings of the host's size, paths and logs are no such defaults. `own` may differ on purpose.
+    /// Compares the servers' session defaults, because a failover would change them for the
+    /// application. Settings for host sizing, paths and logging are ignored. The settings in `own`
+    /// may differ on purpose.
     pub async fn compare_server_settings(&mut self, own: &[String]) {
         let ours = [
             "application_name",

@@ -1,10 +1,12 @@
-//! `--deep`: a scan of each index must find as many rows as its table has, under one snapshot.
+//! Part of `--deep`: checks that a scan of each index finds as many rows as its table has, under
+//! one snapshot.
 //!
-//! `amcheck` proves that a B-tree has each row. It sees neither an entry too many, nor a visibility map by
-//! which an index-only scan returns deleted rows, nor an index of another kind. A query sees all three.
+//! `amcheck` proves that a B-tree contains every row. It does not detect extra index entries, a
+//! corrupt visibility map that makes an index-only scan return deleted rows, or corruption in other
+//! index types. A query detects all three.
 //!
-//! No statement may evaluate an expression or a predicate of an index. Their functions belong to the table's
-//! owner, and would run with the rights of the role that compares.
+//! No statement may evaluate an index expression or predicate. Their functions belong to the
+//! table's owner, and would run with the privileges of the comparing role.
 
 use tokio_postgres::Row;
 
@@ -16,11 +18,13 @@ use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
 const BATCH_SIZE: usize = 500;
-/// On a standby, the replay of a vacuum can overtake an index-only scan. So only a repeated result is damage.
+/// Number of times that a mismatch must occur to count as corruption. On a standby, the replay of a
+/// vacuum can overtake an index-only scan and cause a false mismatch.
 const ATTEMPTS: usize = 3;
 
-/// The indexes that can list all their rows, with the `ORDER BY` that a B-tree answers. The planner may
-/// refuse an index with `indcheckxmin`, and each lookup of a hash would then read the whole table.
+/// Returns the query for the next batch of indexes that can list all their rows, with the
+/// `ORDER BY` that each B-tree serves. Hash indexes with `indcheckxmin` are skipped: the planner
+/// may refuse them, and each lookup would then read the whole table.
 fn list_indexes_sql(after: u32) -> String {
     format!(
         "SELECT c.oid, format('%I.%I', nspname, c.relname) AS name, amname::text AS kind,
@@ -48,7 +52,8 @@ fn list_indexes_sql(after: u32) -> String {
     )
 }
 
-/// The statement for the columns `indexed` and `stored`. No index has `ctid`, so that count reads the table.
+/// Returns the query that counts rows through the index (`indexed`) and in the table (`stored`).
+/// Counting `ctid` forces a table read, because no index contains it.
 fn row_counts_sql(index: &Row) -> Result<String, SqlError> {
     let (table, first): (&str, &str) = (get(index, "table")?, get(index, "first")?);
     let (from, has_value) =
@@ -76,7 +81,7 @@ fn row_counts_sql(index: &Row) -> Result<String, SqlError> {
     ))
 }
 
-/// The damage that each attempt has shown.
+/// Runs the count query, and returns a description of the mismatch if every attempt shows one.
 async fn find_count_mismatch(
     reader: &mut ComparisonReader<'_>,
     sql: &str,
@@ -97,7 +102,7 @@ async fn find_count_mismatch(
 }
 
 impl Comparison<'_> {
-    /// Scans the indexes of the present database on one server.
+    /// Scans the indexes of the current database on one server.
     pub(super) async fn scan_indexes(&mut self, at: usize) -> Result<(), SqlError> {
         let (mut reader, mut after) = (self.readers[at].with_index_scans(), 0);
         loop {
@@ -105,7 +110,7 @@ impl Comparison<'_> {
             for index in &page {
                 let name: &str = get(index, "name")?;
                 after = get(index, "oid")?;
-                // `amcheck` may have named this index already.
+                // Skip an index that `amcheck` has already reported.
                 let object = self.qualified_name(name);
                 if self
                     .differences

@@ -1,73 +1,83 @@
-//! A set of keyed rows that must be the same on each server, and the SQL that reads it.
+//! Describes a set of keyed rows that must be equal on all servers, and builds the SQL that reads
+//! it.
 //!
-//! The servers hash the rows. Only sums cross the network, and the keys of parts whose sums differ.
+//! The servers hash the rows themselves. Only checksums cross the network, plus the keys of the
+//! parts whose checksums differ.
 
 use regent_core::verify::DatabaseAspect;
 
-/// The key of a row: the text of each of its columns, as ASCII with the escapes of an `E''` literal. A
-/// database can hold bytes that UTF-8 does not have.
+/// A row's key: the text of each key column, as ASCII with the escapes of an `E''` literal.
+/// Escaping is needed because a database can hold bytes that are not valid UTF-8.
 pub(super) type RowKey = Vec<String>;
 
-/// The parts into which [`Split::Buckets`] divides rows.
+/// Number of buckets into which [`RowSplit::Buckets`] divides rows.
 pub(super) const BUCKETS: i64 = 4_096;
-/// So many columns are hashed in one nested expression. A deeper one could exhaust the server's stack.
+/// Maximum number of columns hashed in one nested expression. Deeper nesting could exhaust the
+/// server's stack.
 const MAX_HASH_NESTING: usize = 50;
-/// The key that all rows of a table share.
+/// The key used when all rows of a table are compared as one unit.
 const WHOLE_TABLE_KEY: &str = "0";
 const INTEGER_TYPE_OIDS: [u32; 3] = [20, 21, 23];
-/// `text` and `varchar`. The cast of a `bpchar` to `text` would drop its trailing blanks.
+/// Type OIDs of `text` and `varchar`. `bpchar` is excluded, because its cast to `text` drops
+/// trailing spaces.
 const TEXT_TYPE_OIDS: [u32; 2] = [25, 1043];
-/// Dates, timestamps and UUIDs: their own hashes are cheaper than their texts, and see each bit. That of
-/// `numeric` ignores the sign and the scale. Hash partitions rest on these functions, so no version changes
-/// them.
+/// Type OIDs of dates, timestamps and UUIDs, whose native hash functions cover every bit and are
+/// cheaper than hashing their text. Hash partitioning depends on these functions, so they never
+/// change between versions. `numeric` is excluded, because its hash ignores the sign and the scale.
 const NATIVE_HASH_TYPE_OIDS: [u32; 4] = [1082, 1114, 1184, 2950];
 
-/// A column of a key.
+/// One column of a table's key.
 #[derive(Clone, Debug)]
 pub(super) struct KeyColumn {
-    /// Quoted.
+    /// The column's name, already quoted for SQL.
     pub name: String,
-    /// For a type of an extension: the schema of its operators.
+    /// The schema of the type's operators, if the type comes from an extension.
     pub operator_schema: Option<String>,
 }
 
 /// How the rows are divided into parts.
 #[derive(Clone, Debug)]
 pub(super) enum RowSplit {
-    /// By ranges of pages, which only a physical copy shares. It reads no index. The key is `ctid`, or the
-    /// number of a page if all its rows count as one.
+    /// By page ranges, which needs no index but works only for a physical copy. The key is `ctid`,
+    /// or the page number if `is_whole` treats all rows of a page as one.
     Pages { table: String, is_whole: bool },
     /// By ranges of a unique key.
     Keys(Vec<KeyColumn>),
-    /// By this 64-bit expression, which several rows may share. Each statement reads all rows.
+    /// By buckets of this 64-bit expression, whose value several rows may share. Each statement
+    /// reads all rows.
     Buckets(String),
 }
 
-/// The rows of a table, or the entries of catalogs.
+/// The SQL fragments for comparing one set of rows: a table, or a group of catalog entries.
 #[derive(Clone, Debug)]
 pub(super) struct RowListing {
     pub aspect: DatabaseAspect,
-    /// The table, for people; empty: each entry is an object of its own, and its label names it.
+    /// The table's name for reports. It is empty for catalog entries, where each entry is a
+    /// separate object identified by its label.
     pub object: String,
     pub from: String,
     pub split: RowSplit,
-    /// Each update gives a row another key: its place, or its hash. See [`Listing::homes`].
+    /// True if an update changes a row's key, because the key is its `ctid` or its hash. See
+    /// [`RowListing::grouped_listing`].
     pub updates_change_key: bool,
-    /// The expression of a row's hash.
+    /// SQL expression for a row's hash.
     pub hash: String,
-    /// An expression that changes with each write of the row.
+    /// SQL expression that changes with each write of the row.
     pub version: String,
-    /// The expression of a row's name for people, and of the value that a report may show.
+    /// SQL expression for a row's name in reports.
     pub label: String,
+    /// SQL expression for the value that a report may show.
     pub shown: String,
-    /// The expression of a row's bytes, for the limit of the rate.
+    /// SQL expression for a row's size in bytes, used for the rate limit.
     pub bytes: String,
 }
 
-/// The hash of a row with these quoted columns and types. It depends on no setting, collation or version.
+/// Returns the SQL that hashes a row, given its quoted column names and type OIDs. The hash depends
+/// on no setting, collation or PostgreSQL version.
 ///
-/// Only output functions are called, because the owner of a type can define its casts. An integer goes into
-/// the seed: PostgreSQL's own hash of a `bigint` folds it to 32 bits first.
+/// It calls output functions instead of casts, because a type's owner can define its casts.
+/// Integers are mixed into the seed, because PostgreSQL's own `bigint` hash first folds the value
+/// to 32 bits.
 pub(super) fn row_hash_sql(columns: &[(String, u32)]) -> String {
     let link = |seed: String, (name, kind): &(String, u32)| match kind {
         _ if INTEGER_TYPE_OIDS.contains(kind) => {
@@ -91,19 +101,20 @@ pub(super) fn row_hash_sql(columns: &[(String, u32)]) -> String {
 }
 
 impl KeyColumn {
-    /// The column as its base type. PostgreSQL has no operators for a domain over an enum. The planner
-    /// removes the `CASE`, so the index still serves.
+    /// Returns SQL for the column as its base type, because PostgreSQL has no operators for a
+    /// domain over an enum. The planner removes the `CASE`, so the index is still used.
     fn base_type_sql(&self) -> String {
         format!("CASE WHEN true THEN {} END", self.name)
     }
 
-    /// A literal of that type. A cast would run the checks of a domain, and need a right on the type's
-    /// schema.
+    /// Returns SQL for a literal of the column's type. A cast would run a domain's checks, and need
+    /// a privilege on the type's schema.
     fn literal_sql(&self, text: &str) -> String {
         format!("CASE WHEN false THEN {} ELSE {} END", self.name, literal(text))
     }
 
-    /// The condition that the column has this relation to an expression.
+    /// Returns the SQL condition that compares the column with the expression `other`, using
+    /// `operator`.
     pub fn compare_to_expression(&self, operator: &str, other: &str) -> String {
         let schema = self.operator_schema.as_deref().unwrap_or("pg_catalog");
         format!("{} OPERATOR({schema}.{operator}) {other}", self.base_type_sql())
@@ -118,12 +129,13 @@ fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\'', "''"))
 }
 
-/// The expression of a text in ASCII, with escapes for its other bytes.
+/// Returns SQL that converts a text expression to ASCII, escaping all other bytes.
 fn escaped(text: &str) -> String {
     format!("encode(convert_to({text}, getdatabaseencoding()), 'escape')")
 }
 
-/// The expression of a text for people. Other encodings than these can have bytes without a character.
+/// Returns SQL that makes a text expression safe to display. Encodings other than UTF8 and LATIN1
+/// can contain bytes that map to no character, so those are escaped.
 fn readable(text: &str) -> String {
     format!(
         "CASE WHEN getdatabaseencoding() IN ('UTF8', 'LATIN1') THEN {text} ELSE {} END",
@@ -135,14 +147,14 @@ pub(super) fn column_list(columns: &[KeyColumn]) -> String {
     columns.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// The expression of a row's [`Key`].
+/// Returns the SQL expression for a row's [`RowKey`].
 pub(super) fn key_sql(columns: &[KeyColumn]) -> String {
     let all: Vec<_> = columns.iter().map(|it| escaped(&format!("concat({})", it.name))).collect();
     format!("ARRAY[{}]", all.join(", "))
 }
 
-/// The condition that a row's key is after `key`. A comparison of rows has one operator for all columns, so a
-/// key with the type of an extension is spelled out.
+/// Returns the SQL condition that a row's key is greater than `key`. A row comparison uses one
+/// operator for all columns, so a key with an extension type is compared column by column.
 pub(super) fn key_after_sql(columns: &[KeyColumn], key: &RowKey) -> String {
     if columns.iter().all(|it| it.operator_schema.is_none()) {
         let both =
@@ -160,7 +172,8 @@ pub(super) fn key_after_sql(columns: &[KeyColumn], key: &RowKey) -> String {
     columns.iter().zip(key).rev().fold("false".to_owned(), step)
 }
 
-/// The condition that a row's key is not after `key`. The first term lets the index scan end.
+/// Returns the SQL condition that a row's key is at most `key`. The first term gives the index scan
+/// an upper bound.
 pub(super) fn key_up_to_sql(columns: &[KeyColumn], key: &RowKey) -> String {
     format!(
         "{} AND NOT ({})",
@@ -170,12 +183,13 @@ pub(super) fn key_up_to_sql(columns: &[KeyColumn], key: &RowKey) -> String {
 }
 
 impl RowListing {
-    /// Whether each statement reads all rows.
+    /// Returns true if every statement has to read all rows.
     pub fn reads_all(&self) -> bool {
         matches!(self.split, RowSplit::Buckets(_))
     }
 
-    /// The columns `count`, `sum` and `bytes` of a part. Sums do not depend on the order of the rows.
+    /// Returns the select list with the columns `count`, `sum` and `bytes` for one part. The sums
+    /// do not depend on the row order.
     pub fn checksum_columns(&self) -> String {
         let Self { hash, bytes, .. } = self;
         format!(
@@ -184,7 +198,8 @@ impl RowListing {
         )
     }
 
-    /// The columns `key`, `hash`, `version`, `label` and `shown` of the rows that meet a condition.
+    /// Returns the query for `key`, `hash`, `version`, `label` and `shown` of the rows that meet
+    /// `condition`.
     pub fn rows_sql(&self, condition: &str) -> String {
         let Self { from, hash, version, label, shown, .. } = self;
         let one = |key: String| {
@@ -208,7 +223,8 @@ impl RowListing {
         format!("SELECT key, hash, version, {label} AS label, {shown} AS shown FROM ({all}) listed")
     }
 
-    /// The same columns of the rows with these keys.
+    /// Returns the query for `key`, `hash`, `version`, `label` and `shown` of the rows with these
+    /// keys.
     pub fn rows_by_key_sql(&self, keys: &[&RowKey]) -> String {
         let first = || keys.iter().map(|key| literal(&key[0])).collect::<Vec<_>>().join(", ");
         self.rows_sql(&match &self.split {
@@ -228,7 +244,8 @@ impl RowListing {
         })
     }
 
-    /// One scan for each page, because an `OR` of ranges would read the whole table.
+    /// Returns the query that hashes each listed page as one row. It scans each page separately,
+    /// because an `OR` of ranges would read the whole table.
     fn page_hashes_sql(&self, numbers: &str) -> String {
         let Self { from, hash, version, .. } = self;
         format!(
@@ -241,11 +258,13 @@ impl RowListing {
         )
     }
 
-    /// If rows move: the listing of the parts within which an update keeps a difference, each as one row. The
-    /// old key of an updated row is gone on each server, which proves nothing.
+    /// Returns a coarser listing that treats each group of rows as one row, or `None` if updates do
+    /// not change keys. It is needed because an updated row's old key disappears on every server,
+    /// which does not prove that the row is equal.
     ///
-    /// On a standby that part is the page. Replay takes the unchanged bytes from the old version only there,
-    /// and a row on another page comes whole from the WAL. Without pages and without a key, it is the table.
+    /// On a standby the group is the page: replay reuses unchanged bytes of the old row version
+    /// only within a page, and a row that moves to another page comes entirely from the WAL.
+    /// Without pages or a key, the group is the whole table.
     pub fn grouped_listing(&self) -> Option<Self> {
         let split = match &self.split {
             _ if !self.updates_change_key => return None,
@@ -257,7 +276,7 @@ impl RowListing {
         Some(Self { split, updates_change_key: false, ..self.clone() })
     }
 
-    /// The key of a row's part in [`Self::homes`].
+    /// Returns the key of the group that contains this row in [`Self::grouped_listing`].
     pub fn group_key(key: &RowKey) -> RowKey {
         let page = key[0].strip_prefix('(').and_then(|it| it.split_once(','));
         vec![page.map_or(WHOLE_TABLE_KEY, |(page, _)| page).to_owned()]

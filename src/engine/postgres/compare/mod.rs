@@ -1,20 +1,22 @@
-//! The one comparison of a source with its copies: standbys, the other site, or an upgraded copy.
+//! Compares the data of a source server with its copies: standbys, the other site (half) of an
+//! active-active pair, or an upgraded copy.
 //!
-//! | file | what it has |
+//! | module | purpose |
 //! |---|---|
-//! | `listing` | a set of keyed rows, and the statements that hash, list and look up its parts |
-//! | `scan` | the search for rows that seem to differ |
-//! | `settle` | the proof that such a row differs, although clients write |
-//! | `tables`, `catalog`, `objects`, `sequences` | the parts of a database |
-//! | `amcheck`, `index_scans` | the search for damage within one server |
-//! | `record` | a comparison with an earlier state of the same data |
-//! | `reader` | a session that gives way to the application |
-//! | `verify` | the standbys and the other site of a running primary |
+//! | `listing` | a set of keyed rows, and the SQL that hashes, lists and looks up its parts |
+//! | `scan` | finds rows that seem to differ |
+//! | `recheck` | confirms that such a row really differs while clients keep writing |
+//! | `tables`, `catalog`, `objects`, `sequences` | compare the parts of a database |
+//! | `amcheck`, `index_scans` | look for corruption within one server |
+//! | `record` | compares with an earlier state of the same data |
+//! | `reader` | a session that yields to the application's lock requests |
+//! | `verify` | compares a running primary with its standbys or the other site |
 //!
-//! Each part ends as equal, as a difference, or as an omission with its cause.
+//! Each part is reported as equal, as a difference, or as an omission with its cause.
 //!
-//! No statement writes, and no transaction outlasts a statement. A snapshot of the whole run would hold back
-//! vacuum on the primary and replay on a standby, and with replay a failover.
+//! The comparison's statements do not write, and no transaction spans more than one statement. A
+//! single snapshot for the whole run would hold back vacuum on the primary and replay on a standby,
+//! which would also delay a failover.
 
 mod amcheck;
 mod catalog;
@@ -46,50 +48,55 @@ use super::connection::link::get;
 use crate::capability::{ComparisonOutcome, ProgressCallback};
 use crate::error::SqlError;
 
-/// The source among the servers of a comparison.
+/// Index of the source among the servers of a comparison.
 const SOURCE: usize = 0;
 const DATABASES_SQL: &str = "SELECT datname::text AS name FROM pg_database
   WHERE datallowconn AND datconnlimit <> -2 ORDER BY datname <> 'postgres', datname";
-/// An unfinished `DROP DATABASE` leaves the limit -2, and no data that could be read again.
+/// Query for the databases that do not allow connections. Those with the connection limit -2 are
+/// excluded: an unfinished `DROP_TABLES_SQL DATABASE` left them, and their data cannot be read
+/// again.
 const UNCONNECTABLE_DATABASES_SQL: &str = "SELECT datname::text AS name FROM pg_database
   WHERE NOT datallowconn AND datconnlimit <> -2 AND datname <> 'template0' ORDER BY datname";
 
-/// How a copy has come to its data. That decides which properties it must share with the source.
+/// How a copy was derived from the source. This determines which properties the two must share.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ComparedCopyKind {
-    /// By WAL: each row is at the same place, and each object has the same number.
+    /// A physical standby: each row has the same `ctid`, and each object has the same OID.
     Physical,
-    /// By `pg_upgrade`. Versions print expressions differently, so expressions are not compared.
+    /// A copy made by `pg_upgrade`. Expressions are not compared, because versions print them
+    /// differently.
     Upgraded,
-    /// It is the other site. The default of this partition column differs on purpose.
+    /// The other site of an active-active pair. The default of the partition column `column`
+    /// differs on purpose.
     Site { column: String },
 }
 
 /// The servers of a comparison. The first one is the source.
 #[async_trait]
 pub(super) trait ComparedServers: Sync {
-    /// Their names for people.
+    /// Returns the servers' display names.
     fn names(&self) -> Vec<String>;
 
-    /// Opens a session.
+    /// Opens a session in `database` on the server with index `at`.
     async fn open(&self, at: usize, database: &str) -> Result<Box<dyn OpenSession>, SqlError>;
 
-    /// The role that such a session takes to read rows.
+    /// Returns the role that a session on server `at` switches to in order to read rows, if any.
     fn role(&self, _at: usize) -> Option<&'static str> {
         None
     }
 
-    /// Returns when the copy has each commit that the source had at the call, and the source shows each
-    /// commit that the copy had. The error says why it does not come so far.
+    /// Waits until the copy has every commit that the source had at the time of the call, and every
+    /// commit that the copy had is visible on the source. The error explains why the copy did not
+    /// catch up.
     async fn catch_up(&self, at: usize) -> Result<(), String>;
 }
 
 /// Why a part was not compared.
 #[derive(Debug)]
 enum ComparisonFailure {
-    /// A statement has failed on this server.
+    /// A statement failed on the server with this index.
     Sql(usize, SqlError),
-    /// This copy does not catch up.
+    /// The copy with this index did not catch up.
     Behind(usize, String),
 }
 
@@ -100,7 +107,7 @@ pub(super) struct BusyRows {
     keys: Vec<RowKey>,
 }
 
-/// One comparison, with what it has found so far.
+/// A running comparison and its findings so far.
 pub(super) struct Comparison<'c> {
     servers: &'c dyn ComparedServers,
     copy_kind: ComparedCopyKind,
@@ -109,16 +116,16 @@ pub(super) struct Comparison<'c> {
     names: Vec<String>,
     database: String,
     readers: Vec<ComparisonReader<'c>>,
-    /// The copies that take part in the present database.
+    /// Indexes of the copies that are compared in the current database.
     copies: Vec<usize>,
-    /// The copies that are left out from here on.
+    /// Indexes of the copies that are excluded from the rest of the comparison.
     excluded: BTreeSet<usize>,
     /// The oldest major version among the servers.
     version: i32,
     findings: VerifyFindings,
     differences: Vec<(Difference, Vec<String>)>,
     busy: Vec<BusyRows>,
-    /// The earliest time for the next read, under a limit of the rate.
+    /// The earliest time at which the rate limit allows the next read.
     next_read_at: Instant,
 }
 
@@ -147,19 +154,19 @@ impl<'c> Comparison<'c> {
         }
     }
 
-    /// Compares only what this older major version has too.
+    /// Restricts the comparison to features that the given older major version also has.
     pub fn limit_to_version(self, version: u32) -> Self {
         Self { version: version.cast_signed(), ..self }
     }
 
-    /// The databases of the source that take connections, with `postgres` first.
+    /// Returns the source's databases that allow connections, with `postgres` first.
     pub async fn databases(&self) -> Result<Vec<String>, SqlError> {
         let rows =
             ComparisonReader::new(self.servers, SOURCE, "postgres").query(DATABASES_SQL).await?;
         rows.iter().map(|row| get(row, "name")).collect()
     }
 
-    /// Leaves out the databases that take no connections.
+    /// Records an omission for each database that does not allow connections.
     pub async fn omit_unconnectable_databases(&mut self) -> Result<(), SqlError> {
         for row in ComparisonReader::new(self.servers, SOURCE, "postgres")
             .query(UNCONNECTABLE_DATABASES_SQL)
@@ -174,7 +181,8 @@ impl<'c> Comparison<'c> {
         Ok(())
     }
 
-    /// Logs in to a database on each server. Returns whether the source has let the comparison in.
+    /// Connects to a database on each server and makes it the current one. Returns false if the
+    /// connection to the source fails.
     pub async fn enter_database(&mut self, database: &str) -> bool {
         database.clone_into(&mut self.database);
         let all = 0..self.names.len();
@@ -204,8 +212,9 @@ impl<'c> Comparison<'c> {
         true
     }
 
-    /// Leaves the standbys out that replay too late on purpose for a comparison to wait for them. If all
-    /// are delayed, nothing is compared, so they count as omissions unless the run searches for damage.
+    /// Excludes delayed standbys, because the comparison cannot wait for their replay. If all
+    /// standbys are delayed, nothing is compared, so they are recorded as omissions unless the run
+    /// checks for corruption.
     pub async fn skip_delayed(&mut self) {
         let sql = "SELECT setting::int > 1000 AS is FROM pg_settings WHERE name = 'recovery_min_apply_delay'";
         for at in self.copies.clone() {
@@ -228,7 +237,7 @@ impl<'c> Comparison<'c> {
         }
     }
 
-    /// Waits for each copy, and leaves out those that do not catch up.
+    /// Waits for each copy to catch up, and excludes those that do not.
     pub async fn catch_up(&mut self) {
         for at in self.copies.clone() {
             if let Err(why) = self.servers.catch_up(at).await {
@@ -241,7 +250,7 @@ impl<'c> Comparison<'c> {
         [SOURCE].into_iter().chain(self.copies.iter().copied()).collect()
     }
 
-    /// Leaves a copy out from here on.
+    /// Excludes a copy from the rest of the comparison, and records the omission.
     pub fn exclude_copy(&mut self, at: usize, why: &str) {
         self.copies.retain(|copy| *copy != at);
         if self.excluded.insert(at) {
@@ -249,7 +258,7 @@ impl<'c> Comparison<'c> {
         }
     }
 
-    /// An object of the present database, as a report names it.
+    /// Returns the name of an object for reports, prefixed with the current database.
     fn qualified_name(&self, object: &str) -> String {
         if object.is_empty() {
             self.database.clone()
@@ -280,12 +289,14 @@ impl<'c> Comparison<'c> {
         }
         self.findings.difference_count += 1;
         self.differences.push((found, keys));
-        // Rows come first, so a thousand changed grants do not hide them.
+        // Row differences sort first, so that a thousand changed grants cannot push them out of the
+        // list.
         self.differences.sort_by_key(|(it, _)| it.aspect);
         self.differences.truncate(MAX_LISTED);
     }
 
-    /// Records why an object was not compared. What the source cannot read is left out for each copy.
+    /// Records why an object was not compared. An object that the source cannot read is omitted for
+    /// every copy.
     fn record_failure(&mut self, name: &str, trouble: ComparisonFailure) {
         let (at, error) = match trouble {
             ComparisonFailure::Behind(at, why) => return self.exclude_copy(at, &why),
@@ -308,8 +319,8 @@ impl<'c> Comparison<'c> {
         }
     }
 
-    /// Leaves an object of the present database out for each copy. A search for damage misses it on the
-    /// source too.
+    /// Records an object of the current database as omitted for every copy. It is also recorded for
+    /// the source if there are no copies or the run checks for corruption.
     pub fn omit_object(&mut self, object: &str, why: &str) {
         for at in self.active_servers() {
             if at != SOURCE || self.copies.is_empty() || self.effort.is_deep {
@@ -318,19 +329,20 @@ impl<'c> Comparison<'c> {
         }
     }
 
-    /// Waits until the limit of the rate allows for the bytes that were just read.
+    /// Sleeps until the rate limit allows for the bytes that were just read.
     async fn apply_rate_limit(&mut self, bytes: i64) {
         if self.effort.max_mib_s == 0 {
             return;
         }
         let seconds = bytes.max(0) as f64 / f64::from(self.effort.max_mib_s) / f64::from(1 << 20);
-        // Time that was spent on other work is no credit for a burst.
+        // At most one second spent on other work counts as credit, so that no long burst follows.
         let floor = Instant::now().checked_sub(Duration::from_secs(1)).unwrap_or(self.next_read_at);
         self.next_read_at = self.next_read_at.max(floor) + Duration::from_secs_f64(seconds);
         tokio::time::sleep_until(self.next_read_at).await;
     }
 
-    /// The rows that could not be compared, for a time without clients.
+    /// Takes the rows that changed too often to be compared, so that they can be compared again
+    /// while no clients are connected.
     pub fn take_busy(&mut self) -> Vec<BusyRows> {
         std::mem::take(&mut self.busy)
     }

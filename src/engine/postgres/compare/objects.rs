@@ -1,13 +1,14 @@
-//! The objects of a database, each with its owner, its rights and its definition.
+//! Builds the SQL that lists a database's objects, each with its owner, privileges and definition.
 //!
-//! The `pg_get_*` functions print in their pretty form. It has only the parentheses that change the meaning,
-//! so a site that `pg_dump` has made prints as its source does.
+//! The `pg_get_*` functions are called in their pretty form, which prints only the parentheses that
+//! affect the meaning. That way a site (one half of an active-active pair) that was created with
+//! `pg_dump` prints the same text as its source.
 
 use super::ComparedCopyKind;
 use super::catalog::{CatalogQueries, sorted_array_sql};
 
-/// Catalogs whose objects are compared by their rows. Each has the columns of its schema and its owner, if it
-/// has any.
+/// Catalogs whose objects are compared by their raw rows, each with its schema column and owner
+/// column, or `0` if it has none.
 const ROW_COMPARED_CATALOGS: [(&str, &str, &str); 11] = [
     ("pg_am", "0", "0"),
     ("pg_collation", "collnamespace", "collowner"),
@@ -21,28 +22,30 @@ const ROW_COMPARED_CATALOGS: [(&str, &str, &str); 11] = [
     ("pg_ts_dict", "dictnamespace", "dictowner"),
     ("pg_foreign_data_wrapper", "0", "fdwowner"),
 ];
-/// PostgreSQL makes these together with another object, and later versions make more of them.
+/// SQL condition that excludes objects that PostgreSQL creates implicitly with another object,
+/// because later versions create more of them.
 const NOT_IMPLICIT: &str = "NOT EXISTS (SELECT FROM pg_depend
   WHERE (classid, objid, deptype) = (x.tableoid, x.oid, 'i'))";
-/// The row `x` without the columns that number other objects, and the names of the objects that it needs.
-/// The version of a collation belongs to the host.
+/// SQL for the catalog row `x` without its OID columns, plus the names of the objects that it
+/// depends on. A collation's version is omitted because it depends on the host.
 const ROW_FIELDS_SQL: &str = "concat(to_jsonb(x) - 'collversion' - ARRAY(SELECT attname::text FROM pg_attribute
       WHERE attrelid = x.tableoid AND atttypid::regtype::text ~ '^(oid|int2vector|pg_node_tree|aclitem)'),
     ARRAY(SELECT pg_describe_object(refclassid, refobjid, refobjsubid) COLLATE \"C\" FROM pg_depend
       WHERE (classid, objid) = (x.tableoid, x.oid) ORDER BY 1))";
-/// The definition of the function or the aggregate `x`. A body in standard SQL has no pretty form, and a dump
-/// moves the parentheses of its `IN` and `BETWEEN`.
+/// SQL for the definition of the function or aggregate `x`. Parentheses may be stripped, because a
+/// SQL-standard body has no pretty form and a dump moves the parentheses of `IN` and `BETWEEN`.
 const ROUTINE_DEFINITION_SQL: &str = r"CASE WHEN prokind <> 'a' THEN (SELECT
       CASE WHEN it ~ 'ARRAY\[| [<>]=? ' THEN translate(it, '()', '') ELSE it END
       FROM pg_get_functiondef(x.oid) it)
     ELSE (SELECT concat(to_jsonb(a) - '{aggfnoid,aggsortop,aggtranstype,aggmtranstype}'::text[],
       aggsortop::regoperator, aggtranstype::regtype, aggmtranstype::regtype)
       FROM pg_aggregate a WHERE aggfnoid = x.oid) END";
-/// The definition of the type `x`: a domain's default, a base type's functions, a range's subtype.
+/// SQL for the definition of the type `x`: a domain's default, a base type's functions, or a
+/// range's subtype.
 const TYPE_DEFINITION_SQL: &str = "concat(typtype, pg_get_expr(typdefaultbin, 0, true), typcollation::regcollation, typinput,
     typoutput, (SELECT (rngsubtype::regtype, rngcollation::regcollation, opcname, rngcanonical, rngsubdiff)
       FROM pg_range JOIN pg_opclass o ON o.oid = rngsubopc WHERE rngtypid = x.oid))";
-/// The dictionaries of the text search configuration `x`.
+/// SQL for the dictionaries of the text search configuration `x`.
 const TEXT_SEARCH_MAPPING_SQL: &str =
     "ARRAY(SELECT (maptokentype, mapdict::regdictionary) FROM pg_ts_config_map
     WHERE mapcfg = x.oid ORDER BY maptokentype, mapseqno)";
@@ -56,7 +59,8 @@ fn column_names_sql(table: &str, numbers: &str) -> String {
 }
 
 impl CatalogQueries<'_> {
-    /// Each object of the database, as `class, id, owner, acl, acl_kind, shown, hidden, version`.
+    /// Returns one query per kind of database object, each with the columns
+    /// `class, id, owner, acl, shown, hidden, version`.
     pub fn object_queries(&self) -> Vec<String> {
         let one = |from: &str,
                    owner: &str,
@@ -79,7 +83,7 @@ impl CatalogQueries<'_> {
             |catalog: &str, table: &str| format!("{catalog} x JOIN pg_class c ON c.oid = {table}");
         let user_made =
             |space: &str| format!("x.oid >= 16384 AND {}", self.schema_condition(space));
-        // A right on one of PostgreSQL's own functions is a part of a physical copy too.
+        // On a physical copy, privileges on built-in functions must match too.
         let own_or_granted = |acl: &str| match self.is_physical() {
             true => format!("(x.oid >= 16384 OR {acl} IS NOT NULL)"),
             false => "x.oid >= 16384".to_owned(),
@@ -123,7 +127,7 @@ impl CatalogQueries<'_> {
                         "concat(pg_get_indexdef(x.oid, 0, true), indisreplident)",
                     ),
                 ),
-                // `pg_upgrade` leaves an invalid index out.
+                // `pg_upgrade` does not carry over invalid indexes.
                 &format!("indisvalid AND {relations}"),
             ),
             one(
@@ -172,7 +176,8 @@ impl CatalogQueries<'_> {
                     ),
                     &self.definition_sql("conbin, condeferred", "pg_get_constraintdef(x.oid, true)"),
                 ),
-                // Version 18 has rows for NOT NULL, and names the copies of a foreign key differently.
+                // PostgreSQL 18 stores NOT NULL constraints as rows, and names the partitions'
+                // copies of a foreign key differently, so both are skipped.
                 &format!(
                     "contype <> 'n' AND conparentid = 0 AND {} AND (c.oid IS NULL OR {relations})",
                     user_made("connamespace"),
@@ -299,7 +304,7 @@ impl CatalogQueries<'_> {
         all
     }
 
-    /// The properties of the table, view or sequence `x`.
+    /// Returns SQL for the properties of the table, view or sequence `x`.
     fn relation_properties_sql(&self) -> String {
         format!(
             "concat_ws(' ', CASE WHEN x.relkind = 'r' AND x.relpersistence = 'u' THEN 'unlogged' END,

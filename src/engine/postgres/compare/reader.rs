@@ -1,4 +1,5 @@
-//! One session of a comparison. It gives way to each statement of the application that waits for its locks.
+//! A database session for a comparison. It cancels and retries its own statement whenever another
+//! session waits for its locks, so that it does not block the application.
 
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use crate::error::SqlError;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::names::REWIND_ROLE;
 
-/// The same value must print alike on each server. With `row_security` off, a policy gives an error and hides
-/// no row. They are set after the login, so that `reset_val` still shows the server's own values.
+/// Session settings that make the same value print identically on every server. With `row_security`
+/// off, a policy raises an error instead of hiding rows. They are set after login, so that
+/// `reset_val` still shows the server's own defaults.
 const SESSION_SETUP_SQL: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES
   ('search_path', 'pg_catalog'), ('row_security', 'off'), ('default_transaction_read_only', 'on'),
   ('standard_conforming_strings', 'on'), ('quote_all_identifiers', 'off'), ('DateStyle', 'ISO'),
@@ -24,19 +26,20 @@ const SESSION_SETUP_SQL: &str = "SELECT pg_catalog.set_config(name, value, false
     ('exit_on_error', 'off'),
   ('idle_session_timeout', '0'), ('transaction_timeout', '0'), ('client_connection_check_interval', '200')
   ) wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL";
-/// With these the planner takes an index wherever one can answer.
+/// Planner settings that force an index scan wherever one is possible.
 const PREFER_INDEX_SQL: &str =
     "SET enable_indexscan = on; SET enable_indexonlyscan = on; SET enable_seqscan = off;
   SET enable_bitmapscan = off; SET enable_sort = off; SET enable_incremental_sort = off";
-/// The longest time for which a statement of the application waits behind one of the comparison.
+/// Interval between checks for blocked sessions. It bounds how long an application's statement
+/// waits for the comparison.
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A server that does not answer a second session for so long hangs.
+/// A server that does not respond to the watching session within this time is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pauses before a statement is repeated: after a conflict with replay, a lock, or a broken session.
+/// Delays before retrying a statement after a recovery conflict, a lock wait or a broken session.
 const RETRIES_MS: [u64; 5] = [50, 250, 1_000, 2_000, 4_000];
 const NO_PARAMETERS: [(&(dyn ToSql + Sync), Type); 0] = [];
 
-/// An open session.
+/// An open PostgreSQL session that a comparison can use.
 pub(in crate::postgres) trait OpenSession: Send + Sync {
     fn client(&self) -> &Client;
 }
@@ -47,8 +50,9 @@ impl OpenSession for SqlSession {
     }
 }
 
-/// Gives the role of comparisons its rights, in a server of this version. It may read each file anyway. One
-/// statement a line, for single mode.
+/// Returns the SQL that grants the comparing role its privileges on the given PostgreSQL version.
+/// The role can already read every file, so this exposes nothing new. Each statement is on one
+/// line, as single-user mode requires.
 pub(in crate::postgres) fn grant_privileges_sql(version: u32) -> String {
     let mut sql = format!(
         "ALTER ROLE {REWIND_ROLE} BYPASSRLS;\nDO $$ DECLARE it name; BEGIN FOR it IN SELECT datname FROM \
@@ -72,14 +76,15 @@ fn code(error: &SqlError) -> Option<&SqlState> {
     }
 }
 
-/// Whether the server says that its files are damaged or missing.
+/// Returns true if the error indicates corrupt or missing data files.
 pub(super) fn is_corruption(error: &SqlError) -> bool {
     let (SqlError::Connect(source) | SqlError::Statement { source, .. }) = error else {
         return false;
     };
     source.as_db_error().is_some_and(|it| {
         let is_one_of = |codes: [SqlState; 2]| codes.contains(it.code());
-        // The same codes stand for a missing library. Only `md.c` reads the files of relations.
+        // These error codes also occur for a missing library. Only errors raised in `md.c` concern
+        // relation files.
         let lacks_file =
             is_one_of([SqlState::UNDEFINED_FILE, SqlState::IO_ERROR]) && it.file() == Some("md.c");
         let lacks_part = ["could not read block", "missing chunk"]
@@ -89,12 +94,12 @@ pub(super) fn is_corruption(error: &SqlError) -> bool {
     })
 }
 
-/// Whether the database was dropped meanwhile.
+/// Returns true if the error says that the database no longer exists.
 pub(super) fn is_database_dropped(error: &SqlError) -> bool {
     code(error) == Some(&SqlState::UNDEFINED_DATABASE)
 }
 
-/// Whether a relation was dropped meanwhile.
+/// Returns true if the error says that a relation no longer exists.
 pub(super) fn is_relation_dropped(error: &SqlError) -> bool {
     code(error) == Some(&SqlState::UNDEFINED_TABLE)
 }
@@ -103,7 +108,7 @@ pub(super) fn is_denied(error: &SqlError) -> bool {
     code(error) == Some(&SqlState::INSUFFICIENT_PRIVILEGE)
 }
 
-/// An error for a report, with its way out.
+/// Formats an error for a report, and adds the fix if a privilege is missing.
 pub(super) fn explain_error(error: &SqlError, likeness: &ComparedCopyKind) -> String {
     let words = error.server_message();
     match likeness {
@@ -123,7 +128,7 @@ fn is_transient(error: &SqlError) -> bool {
     ];
     match error {
         SqlError::Statement { source, .. } => {
-            // The catalogs are read while other sessions drop objects.
+            // A catalog lookup can fail because another session is dropping the object.
             let has_raced = || error.server_message().contains("cache lookup failed");
             source.code().map_or(source.is_closed(), |code| passes.contains(code) || has_raced())
         }
@@ -135,16 +140,17 @@ fn failed(source: tokio_postgres::Error) -> SqlError {
     SqlError::Statement { what: "compare", source }
 }
 
-/// The session with one database of one server. It is opened at its first use.
+/// A comparison's session in one database of one server. It connects on first use.
 pub(super) struct ComparisonReader<'r> {
     servers: &'r dyn ComparedServers,
     server_index: usize,
     database: String,
-    /// With its process id.
+    /// The open session and its backend pid.
     session: Option<(Box<dyn OpenSession>, i32)>,
-    /// A second session, which watches the first one during long statements.
+    /// A second session, which checks whether a long statement of the first one blocks other
+    /// sessions.
     watcher: Option<Box<dyn OpenSession>>,
-    /// Further settings of the session.
+    /// Additional `SET` statements for the session.
     settings: &'static str,
 }
 
@@ -160,7 +166,7 @@ impl<'r> ComparisonReader<'r> {
         }
     }
 
-    /// Another session with the same database, whose statements read through indexes.
+    /// Returns a new reader for the same database whose queries prefer index scans.
     pub fn with_index_scans(&self) -> Self {
         Self {
             settings: PREFER_INDEX_SQL,
@@ -181,7 +187,7 @@ impl<'r> ComparisonReader<'r> {
         Ok((session, pid))
     }
 
-    /// Passes each row of a statement to `take`, in one attempt.
+    /// Runs a query once, without retries, and passes each row to `take`.
     pub async fn for_each_row(
         &mut self,
         sql: &str,
@@ -207,8 +213,8 @@ impl<'r> ComparisonReader<'r> {
         done
     }
 
-    /// Cancels the running statement when another session waits for its lock. Commits would queue behind that
-    /// session. Returns only if the server hangs.
+    /// Cancels the running statement when another session waits for one of its locks, because the
+    /// application's commits would queue behind that session. Returns only if the server hangs.
     async fn cancel_when_blocking(&mut self, pid: i32) {
         let sql = format!(
             "SELECT pg_catalog.pg_cancel_backend({pid}) FROM pg_catalog.pg_locks
@@ -227,14 +233,14 @@ impl<'r> ComparisonReader<'r> {
             };
             match timeout(HANG_TIMEOUT, check_locks).await {
                 Ok(Some(watcher)) => self.watcher = Some(watcher),
-                // The server may have no connection left.
+                // The server may be out of connections, so wait longer before trying again.
                 Ok(None) => sleep(LOCK_CHECK_INTERVAL * 10).await,
                 Err(_) => return,
             }
         }
     }
 
-    /// The rows of a statement. It is repeated after an error that passes.
+    /// Runs a query and returns its rows, retrying after transient errors.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Row>, SqlError> {
         let mut pauses = RETRIES_MS.into_iter();
         loop {
@@ -248,7 +254,7 @@ impl<'r> ComparisonReader<'r> {
         }
     }
 
-    /// The one row of a statement.
+    /// Runs a query and returns its single row.
     pub async fn query_one(&mut self, sql: &str) -> Result<Row, SqlError> {
         self.query(sql).await?.pop().ok_or(SqlError::Hidden("a row"))
     }

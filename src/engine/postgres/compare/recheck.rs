@@ -1,19 +1,21 @@
-//! Decides whether a row that seems to differ does so, while clients write.
+//! Rechecks rows that seem to differ, and decides whether they really do while clients keep
+//! writing.
 //!
 //! ```text
 //! source ── s0 ─────────────── s1 ─────────────── s2 ─────────────── s3
 //! copy   ─────── catch up, c1 ───── catch up, c2 ───── catch up, c3
 //! ```
 //!
-//! A row is equal as soon as the copy has the content that the source had just before or just after. It
-//! differs if neither server has written it from `s0` to `s3`. The copy has passed each earlier commit of the
-//! source by then, so both stood at the same point of the row's history. Three rounds, and not one: a standby
-//! shows a synchronous commit before the primary does, and a row can come and go between two looks.
+//! A row is equal as soon as the copy has the content that the source had just before or just
+//! after. It differs if neither server wrote it from `s0` to `s3`: the copy has then applied every
+//! earlier commit of the source, so both were at the same point in the row's history. Three rounds
+//! are needed because a synchronous commit is visible on a standby before it is on the primary, and
+//! a row can appear and disappear between two reads.
 //!
-//! A row that clients write all the time has another content at each such look. So between the looks both
-//! servers are read as often as possible, and one content that both have shown proves the row equal. With `k`
-//! glimpses of each server and `n` writes, about `k * k / n` contents are seen on both. A row that differs
-//! has none.
+//! A row that is updated constantly has different content in every round. So between rounds both
+//! servers are sampled as often as possible, and any content seen on both proves the row equal.
+//! With `k` samples per server and `n` writes, about `k * k / n` contents are seen on both, and
+//! none for a row that differs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,18 +31,21 @@ use super::{BusyRows, ComparedCopyKind, Comparison, ComparisonFailure, SOURCE};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
-/// The pause before each round. A row that is still open after the last one is busy.
+/// The delay before each round. A row that is still undecided after the last round is reported as
+/// busy.
 const ROUNDS_MS: [u64; 10] = [0, 50, 300, 100, 100, 200, 400, 800, 1_600, 3_200];
-/// The pause between two glimpses.
+/// The delay between two samples of a frequently written row.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
-/// The most contents of one row and one server that a round remembers. This bounds the agent's memory.
+/// Maximum number of sampled hashes kept per row and server in one round, which bounds the agent's
+/// memory.
 const MAX_SAMPLES: usize = 512;
-/// A row differs after so many rounds without a write.
+/// Number of consecutive rounds without a write after which a mismatching row is reported as
+/// different.
 const REQUIRED_STABLE_ROUNDS: u32 = 3;
-/// The most keys of one statement.
+/// Maximum number of keys looked up in one statement.
 const MAX_LOOKUP_KEYS: usize = 500;
 
-/// One row on one server.
+/// The state of one row on one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RowState {
     pub hash: i64,
@@ -63,14 +68,15 @@ pub(super) fn parse_row_states(at: usize, rows: &[Row]) -> Result<RowStates, Com
         .map_err(|error| ComparisonFailure::Sql(at, error))
 }
 
-/// A row on the source and on the copy.
+/// A row's state on the source and on the copy. `None` means that the row does not exist there.
 type RowStatePair = (Option<RowState>, Option<RowState>);
 
-/// The rows of a listing that are not known to be equal on one copy.
+/// The rows of a listing that differ on one copy, or that changed too often to be compared.
 #[derive(Debug, Default)]
 pub(super) struct RecheckOutcome {
     pub differing: Vec<RowStatePair>,
-    /// If rows move, these are keys of [`Listing::homes`].
+    /// Keys of the rows that changed too often to be compared. If updates change keys, these are
+    /// group keys of [`RowListing::grouped_listing`].
     busy: Vec<RowKey>,
 }
 
@@ -83,17 +89,17 @@ impl RecheckOutcome {
 
 type SuspectRows = BTreeMap<RowKey, SuspectRow>;
 
-/// What the rounds have shown of one row.
+/// What the recheck rounds have shown about one suspect row.
 #[derive(Clone, Debug, Default)]
 struct SuspectRow {
     source: Option<RowState>,
     copy: Option<RowState>,
     round_count: usize,
-    /// The last rounds in which neither server has written it.
+    /// Number of consecutive recent rounds in which neither server wrote the row.
     stable_rounds: u32,
-    /// The rounds in which the copy lacked a row that the source had throughout.
+    /// Number of rounds in which the copy lacked the row although the source had it throughout.
     missing_rounds: usize,
-    /// The contents that the glimpses of this round have shown on the source and on the copy.
+    /// The hashes sampled in this round on the source and on the copy.
     sampled_hashes: [BTreeSet<Option<i64>>; 2],
 }
 
@@ -109,7 +115,8 @@ impl SuspectRow {
         self.stable_rounds as usize != self.round_count
     }
 
-    /// Takes a glimpse of both servers. Returns whether they have shown the same content in this round.
+    /// Records one sample from both servers. Returns true if they have shown the same content
+    /// during this round.
     fn record_sample(&mut self, source: Option<i64>, copy: Option<i64>) -> bool {
         for (all, hash) in self.sampled_hashes.iter_mut().zip([source, copy]) {
             all.extend((all.len() < MAX_SAMPLES).then_some(hash));
@@ -119,7 +126,8 @@ impl SuspectRow {
             || self.sampled_hashes[1].contains(&source)
     }
 
-    /// Takes a look at the copy, and the look at the source after it.
+    /// Records one round, which is a read of the copy followed by a read of the source, and returns
+    /// the verdict so far.
     fn record_round(&mut self, copy: Option<RowState>, source: Option<RowState>) -> RowVerdict {
         let hash = |state: &Option<RowState>| state.as_ref().map(|it| it.hash);
         if [hash(&self.source), hash(&source)].contains(&hash(&copy)) {
@@ -131,7 +139,8 @@ impl SuspectRow {
             (true, true) => self.stable_rounds + 1,
             (is_still, _) => u32::from(is_still),
         };
-        // A subscriber skips each update of a row that it lacks, so such a row may never rest.
+        // Count missing rows separately. A logical subscriber skips every update of a row that it
+        // lacks, and the source may never stop updating that row.
         self.missing_rounds += usize::from(copy.is_none());
         (self.source, self.copy, self.round_count) = (source, copy, self.round_count + 1);
         match self.stable_rounds >= REQUIRED_STABLE_ROUNDS || self.missing_rounds == ROUNDS_MS.len()
@@ -143,7 +152,7 @@ impl SuspectRow {
 }
 
 impl Comparison<'_> {
-    /// Settles the suspects of each copy.
+    /// Rechecks the suspect rows of each copy.
     pub(super) async fn recheck_suspects(&mut self, scan: &mut ListingScan<'_>) {
         for (at, keys) in std::mem::take(&mut scan.suspects) {
             if keys.is_empty() || !scan.copies.contains(&at) {
@@ -162,7 +171,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Settles these rows, and then the parts in which they may have moved.
+    /// Rechecks these rows, and then the pages or tables within which updates may have moved them.
     async fn recheck_with_groups(
         &mut self,
         listing: &RowListing,
@@ -174,7 +183,8 @@ impl Comparison<'_> {
         if !outcome.differing.is_empty() {
             return Ok(RecheckOutcome { busy: Vec::new(), ..outcome });
         }
-        // A hash that both servers have is the row itself. A place may hold another row by now.
+        // A hash key that both servers have identifies the row itself. A `ctid` may hold a
+        // different row by now.
         let moved = keys.iter().filter(|key| !listing.reads_all() || !found.contains(*key));
         Ok(self.recheck_rows(&homes, at, &moved.map(RowListing::group_key).collect()).await?.0)
     }
@@ -197,7 +207,8 @@ impl Comparison<'_> {
         Ok(all)
     }
 
-    /// Also returns the keys that a look has found equal, with a row on the copy.
+    /// Rechecks these rows on one copy. Also returns the keys that a round found equal and present
+    /// on the copy.
     async fn recheck_rows(
         &mut self,
         listing: &RowListing,
@@ -227,7 +238,8 @@ impl Comparison<'_> {
         Ok((RecheckOutcome { differing, busy: open.into_keys().collect() }, found))
     }
 
-    /// Pauses, and lets the copy catch up. Meanwhile it closes each case whose glimpses meet.
+    /// Pauses, and then waits for the copy to catch up. Meanwhile it samples both servers, and
+    /// drops each suspect row that shows the same content on both.
     async fn wait_and_sample(
         &mut self,
         listing: &RowListing,
@@ -268,7 +280,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Compares the rows that an earlier comparison has found busy.
+    /// Compares the rows that changed too often during an earlier comparison.
     pub async fn compare_busy_rows(&mut self, all: Vec<BusyRows>) {
         for BusyRows { database, listing, keys } in all {
             if self.database != database && !self.enter_database(&database).await {
@@ -282,7 +294,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Turns the end of a scan into findings.
+    /// Records the results of a finished scan as differences and omissions.
     pub(super) fn report_scan(&mut self, scan: ListingScan<'_>) {
         let ListingScan { listing, outcomes, failures, .. } = scan;
         for trouble in failures {
@@ -335,7 +347,8 @@ impl Comparison<'_> {
         self.record_difference(at, listing.aspect, self.qualified_name(&label), detail, Vec::new());
     }
 
-    /// On a standby, a changed row can lie at another place. Its label joins the two halves.
+    /// Records the differing rows of one table. On a standby, a changed row can have a different
+    /// `ctid`, so its two versions are matched by their label.
     fn report_row_differences(
         &mut self,
         listing: &RowListing,

@@ -1,7 +1,9 @@
-//! The hashes of a server's data at one time, for a comparison with a later state of that data.
+//! Records hashes of a server's data, so that a later state of the same data can be compared with
+//! them.
 //!
-//! `pg_upgrade` uses up the old cluster, so old and new cannot be read side by side. A record keeps 16 bytes
-//! for each object. So it names an object that is new or has changed, and only counts those that are gone.
+//! `pg_upgrade` makes the old cluster unusable, so the old and the new one cannot be read side by
+//! side. A record keeps only 16 bytes per object. It can therefore name objects that are new or
+//! changed, but can only count those that are gone.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -14,20 +16,20 @@ use super::{Comparison, SOURCE};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
-/// A report names so many objects of a record.
+/// Maximum number of changed objects that a report lists.
 const MAX_LISTED_CHANGES: usize = 10;
 
-/// How much a record has.
+/// Determines how much of the data a record covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::postgres) enum DataHashExtent {
     Catalogs,
-    /// Also the values of sequences.
+    /// The catalogs and the values of sequences.
     Sequences,
-    /// Also the rows of each table.
+    /// The catalogs, the values of sequences, and the rows of every table.
     Rows,
 }
 
-/// The hash of each object's value, by the hash of its name.
+/// A snapshot of a server's data: the hash of each object's value, keyed by the hash of its name.
 pub(in crate::postgres) struct RecordedDataHashes {
     extent: DataHashExtent,
     objects: HashMap<u64, u64>,
@@ -39,7 +41,8 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// A later version may have a name as a keyword, and then quotes it.
+/// Hashes an object's name without quotes, because a later version may treat the name as a keyword
+/// and quote it.
 fn object_key(aspect: DatabaseAspect, name: &str) -> u64 {
     hash((aspect.as_str(), name.replace('"', "")))
 }
@@ -47,7 +50,7 @@ fn object_key(aspect: DatabaseAspect, name: &str) -> u64 {
 type ObjectVisitor<'t> = &'t mut (dyn FnMut(DatabaseAspect, String, u64) + Send);
 
 impl Comparison<'_> {
-    /// Passes each object of the source on, with the hash of its value.
+    /// Calls `take` for each object of the source, with the hash of its value.
     async fn read_all(
         &mut self,
         extent: DataHashExtent,
@@ -116,7 +119,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Records the source.
+    /// Records the hashes of the source's objects.
     pub async fn record_hashes(
         &mut self,
         extent: DataHashExtent,
@@ -129,7 +132,7 @@ impl Comparison<'_> {
         Ok(RecordedDataHashes { extent, objects })
     }
 
-    /// The ways in which the source is not as in the record, one sentence each.
+    /// Returns one message for each way in which the source differs from the record.
     pub async fn changes_since(
         &mut self,
         record: &RecordedDataHashes,

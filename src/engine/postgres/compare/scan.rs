@@ -1,7 +1,8 @@
-//! Finds the rows that seem to differ: it compares the sums of parts, and lists a part whose sums differ.
+//! Finds rows that seem to differ, by comparing checksums of parts and listing the rows of each
+//! part whose checksums differ.
 //!
-//! The servers answer at slightly different moments, so a row that a client has just written seems to differ
-//! too. [`super::settle`] tells the two apart.
+//! The servers respond at slightly different times, so a row that a client has just written also
+//! seems to differ. [`super::recheck`] rechecks these suspects to tell the two cases apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,34 +16,38 @@ use super::recheck::{RecheckOutcome, RowStates, parse_row_states};
 use super::{Comparison, ComparisonFailure, SOURCE};
 use crate::postgres::connection::link::get;
 
-/// A part with more rows is divided before it is listed. This bounds the agent's memory.
+/// A part with more rows than this is subdivided before it is listed, which bounds the agent's
+/// memory.
 const MAX_LISTED_ROWS: i64 = 4_096;
-/// Each statement on buckets reads all rows, so more of them are listed at once.
+/// Number of rows listed at once when splitting by buckets. It is higher because each such
+/// statement reads all rows.
 const LISTED_BUCKET_ROWS: i64 = 65_536;
-/// The first and the largest size of a part, in pages and in rows.
+/// The initial and the maximum size of a part, in pages.
 const PART_PAGES_RANGE: (i64, i64) = (128, 4_096);
+/// The initial and the maximum size of a part, in rows.
 const PART_ROWS_RANGE: (i64, i64) = (MAX_LISTED_ROWS, 262_144);
-/// A part grows while its statement is faster than this. A migration may wait so long for the table's lock.
+/// The part size grows while a statement takes less than this. A schema migration may have to wait
+/// that long for the table's lock.
 const TARGET_STATEMENT_TIME: Duration = Duration::from_millis(50);
-/// With so many suspects the scan stops to settle them.
+/// Number of suspect rows at which the scan pauses to recheck them.
 const MAX_PENDING_SUSPECTS: usize = 2_000;
-/// The scan of a table ends for a copy that has so many differences.
+/// Number of differences after which the scan of a table stops for that copy.
 pub(super) const MAX_TABLE_DIFFERENCES: usize = 1_000;
 
-/// One scan of a listing.
+/// The state of one scan over a table or a group of catalog entries.
 pub(super) struct ListingScan<'s> {
     pub listing: &'s RowListing,
-    /// The copies that still take part.
+    /// Indexes of the copies that are still being compared.
     pub copies: Vec<usize>,
     pub suspects: BTreeMap<usize, BTreeSet<RowKey>>,
     pub outcomes: BTreeMap<usize, RecheckOutcome>,
     pub failures: Vec<ComparisonFailure>,
     pub row_count: u64,
-    /// A copy sorts the keys in another order, so the scan has ended early.
+    /// True if the scan ended early because a copy sorts the keys in a different order.
     pub is_misordered: bool,
 }
 
-/// The count and the sum of a part.
+/// The row count and the checksum of a part.
 type PartChecksum = (i64, String);
 
 fn parse_checksum(at: usize, row: &Row) -> Result<PartChecksum, ComparisonFailure> {
@@ -50,7 +55,7 @@ fn parse_checksum(at: usize, row: &Row) -> Result<PartChecksum, ComparisonFailur
     both.map_err(|error| ComparisonFailure::Sql(at, error))
 }
 
-/// The next size of a part that was equal.
+/// Returns the size of the next part, adjusted to how long the last one took.
 fn next_part_size(size: i64, took: Duration, most: i64) -> i64 {
     match took {
         _ if took < TARGET_STATEMENT_TIME => (size * 2).min(most),
@@ -65,13 +70,13 @@ impl<'s> ListingScan<'s> {
         Self { listing, copies, suspects, outcomes, failures, row_count: 0, is_misordered: false }
     }
 
-    /// The copies that still take part, and have shown no difference.
+    /// Returns the copies that are still being compared and have shown no difference.
     pub fn matching_copies(&self) -> Vec<usize> {
         let differs = |at| self.outcomes.get(at).is_some_and(|it| !it.differing.is_empty());
         self.copies.iter().filter(|at| !differs(at)).copied().collect()
     }
 
-    /// Takes over the findings of a scan of another part of the same table.
+    /// Merges in the results of a scan of another part of the same table.
     pub fn merge(&mut self, other: ListingScan<'_>) {
         for (at, outcome) in other.outcomes {
             self.outcomes.entry(at).or_default().add(outcome);
@@ -79,7 +84,8 @@ impl<'s> ListingScan<'s> {
         other.failures.into_iter().for_each(|trouble| self.drop_out(trouble));
     }
 
-    /// A copy with trouble takes no more part. Trouble of the source ends the scan.
+    /// Records a failure and removes that copy from the scan. A failure on the source ends the
+    /// scan.
     pub fn drop_out(&mut self, trouble: ComparisonFailure) {
         let (ComparisonFailure::Sql(at, _) | ComparisonFailure::Behind(at, _)) = trouble;
         self.copies.retain(|copy| *copy != at && at != SOURCE);
@@ -88,7 +94,7 @@ impl<'s> ListingScan<'s> {
 }
 
 impl Comparison<'_> {
-    /// Compares a listing with these copies.
+    /// Compares the rows of a listing between the source and these copies.
     pub(super) async fn scan<'s>(
         &mut self,
         listing: &'s RowListing,
@@ -107,7 +113,7 @@ impl Comparison<'_> {
         scan
     }
 
-    /// Runs a statement on the source and on these copies at the same time.
+    /// Runs a query concurrently on the source and on these copies.
     async fn query_all(
         &mut self,
         scan: &mut ListingScan<'_>,
@@ -132,7 +138,8 @@ impl Comparison<'_> {
         Ok((source, others))
     }
 
-    /// The row of each server for one part, the source's first, and the copies whose sums differ.
+    /// Runs the checksum query for one part. Returns each server's result row, the source's first,
+    /// and the copies whose checksums differ.
     async fn compare_part(
         &mut self,
         scan: &mut ListingScan<'_>,
@@ -147,7 +154,8 @@ impl Comparison<'_> {
         Ok((rows, differing))
     }
 
-    /// Notes the rows that are not the same in a part. Returns the length of the longest list.
+    /// Lists a part's rows, and records those that differ as suspects. Returns the largest number
+    /// of rows that a copy returned.
     async fn collect_suspects(
         &mut self,
         scan: &mut ListingScan<'_>,
@@ -204,7 +212,8 @@ impl Comparison<'_> {
             let (rows, differing) = self.compare_part(scan, &sql).await?;
             let number = |row: &Row, column| get::<i64>(row, column).unwrap_or(0);
             let most = |column| rows.iter().map(|row| number(row, column)).max().unwrap_or(0);
-            // Rows in later pages were written after the comparison began.
+            // Fix the end at the first query, because rows in later pages were written after the
+            // comparison began.
             let end = *end.get_or_insert(most("pages"));
             if !differing.is_empty() && most("count") > MAX_LISTED_ROWS && size > 1 {
                 size = (size / 8).max(1);
@@ -220,7 +229,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Each server sums its next rows in the order of the key. If the sums are equal, so are the last keys.
+    /// Scans by key ranges: each server checksums its next rows in key order. If the checksums are
+    /// equal, so are the last keys.
     async fn scan_by_keys(
         &mut self,
         scan: &mut ListingScan<'_>,
@@ -259,7 +269,8 @@ impl Comparison<'_> {
             if self.collect_suspects(scan, &differing, &listing.rows_sql(&range)).await? as i64
                 == limit
             {
-                // A copy has far more rows here. They were settled, so it has dropped out or caught up.
+                // A copy has far more rows in this range. These suspects were rechecked, so the
+                // copy has since dropped out or caught up.
                 if repeats.next().is_some() {
                     continue;
                 }
@@ -285,7 +296,7 @@ impl Comparison<'_> {
             listing.checksum_columns(),
             listing.from
         );
-        // The buckets that have differed in each pass, with their rows.
+        // The buckets that have differed in every pass, with their row counts.
         let mut odd: Option<BTreeMap<i64, i64>> = None;
         for _ in 0..3 {
             let (own, others) = self.query_all(scan, &scan.copies.clone(), &sql).await?;
@@ -326,7 +337,8 @@ impl Comparison<'_> {
     }
 }
 
-/// A bare name in `ORDER BY` would mean a column of the result, such as `key` or `hash`.
+/// Qualifies the columns for `ORDER BY`, where a bare name would refer to a result column such as
+/// `key` or `hash`.
 fn qualified(columns: &[KeyColumn]) -> String {
     columns.iter().map(|it| format!("t.{}", it.name)).collect::<Vec<_>>().join(", ")
 }

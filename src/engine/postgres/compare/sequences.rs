@@ -1,4 +1,5 @@
-//! The values of sequences. A copy differs if it would draw a number that the source has drawn already.
+//! Compares the values of sequences. A copy differs if it would generate a value that the source
+//! has already generated.
 
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use super::{ComparedCopyKind, Comparison, ComparisonFailure, SOURCE};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
-/// So many sequences are read in one statement, which locks each of them.
+/// Number of sequences read in one statement, which locks each of them.
 const BATCH_SIZE: usize = 200;
-/// The pause before each look. A sequence differs if it does so in all of them.
+/// The delay before each comparison round. A sequence is reported only if it differs in every
+/// round.
 const ROUNDS_MS: [u64; 3] = [0, 50, 300];
 
 /// A sequence of the source.
@@ -23,7 +25,7 @@ pub(super) struct ComparedSequence {
 }
 
 impl ComparedSequence {
-    /// The next sequences after the one with the number `after`.
+    /// Returns the next batch of sequences whose OID is greater than `after`.
     pub async fn next_batch(
         reader: &mut ComparisonReader<'_>,
         after: u32,
@@ -39,7 +41,7 @@ impl ComparedSequence {
         reader.query(&sql).await?.iter().map(one).collect()
     }
 
-    /// The number that each sequence would draw next.
+    /// Returns the value that each sequence would generate next.
     pub async fn next_values(
         reader: &mut ComparisonReader<'_>,
         all: &[Self],
@@ -47,7 +49,8 @@ impl ComparedSequence {
         Self::values(reader, all, false).await
     }
 
-    /// With `as_logged`, the numbers that the server has logged in advance count as drawn.
+    /// Returns each sequence's next value. With `as_logged`, the values that the server has
+    /// WAL-logged in advance count as used.
     async fn values(
         reader: &mut ComparisonReader<'_>,
         all: &[Self],
@@ -74,7 +77,7 @@ impl ComparedSequence {
 }
 
 impl Comparison<'_> {
-    /// Compares the values of the sequences of the present database.
+    /// Compares the values of the sequences in the current database.
     pub async fn compare_sequences(&mut self) {
         if matches!(self.copy_kind, ComparedCopyKind::Site { .. }) {
             return self.check_site_sequences().await;
@@ -102,15 +105,17 @@ impl Comparison<'_> {
         }
     }
 
-    /// `None` for a sequence that the server does not have. The catalogs show whether that is a difference.
+    /// Reads the sequences' next values on one server, with `None` for a sequence that the server
+    /// lacks. The catalog comparison reports missing sequences.
     async fn sequence_values(
         &mut self,
         at: usize,
         all: &[ComparedSequence],
     ) -> Result<Vec<Option<i128>>, ComparisonFailure> {
         let (mut parts, mut values) = (vec![all], Vec::new());
-        // A former primary keeps its exact value, while its successor has only the logged one. The successor
-        // has drawn none of the numbers between them, and its first draw reaches the standby through the WAL.
+        // A former primary keeps its exact value, while its successor has only the WAL-logged one.
+        // That is harmless: the successor has used none of the values in between, and its first
+        // `nextval` reaches the standby through the WAL.
         let as_logged = at != SOURCE && matches!(self.copy_kind, ComparedCopyKind::Physical);
         while let Some(part) = parts.pop() {
             match ComparedSequence::values(&mut self.readers[at], part, as_logged).await {
@@ -125,8 +130,8 @@ impl Comparison<'_> {
         Ok(values)
     }
 
-    /// A standby is ahead by the numbers that the primary has logged in advance. An upgraded copy must be
-    /// exact.
+    /// Returns the sequences that differ on one copy. A standby may be ahead by the values that the
+    /// primary has WAL-logged in advance, but an upgraded copy must match exactly.
     async fn differing_sequences(
         &mut self,
         at: usize,
@@ -158,7 +163,8 @@ impl Comparison<'_> {
                         continue;
                     };
                     let is_odd = match self.copy_kind {
-                        // The application may set a sequence back meanwhile.
+                        // The source is read twice, because the application may set a sequence back
+                        // meanwhile.
                         ComparedCopyKind::Physical => {
                             it.is_before(theirs, own) && !it.is_before(later, own)
                         }
@@ -177,7 +183,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// The sites count in steps, each with a remainder of its own.
+    /// Checks that each site of an active-active pair generates only its own sequence values. The
+    /// sites use the same increment with different remainders.
     async fn check_site_sequences(&mut self) {
         let sql = "SELECT sequence::text AS name FROM regent.stray_sequences()";
         for at in self.active_servers() {

@@ -1,4 +1,4 @@
-//! The rows of a database's tables, and the contents of its large objects.
+//! Compares the rows of a database's tables and the contents of its large objects.
 
 use postgres_protocol::escape::escape_literal;
 use regent_core::verify::DatabaseAspect;
@@ -11,23 +11,27 @@ use super::{ComparedCopyKind, Comparison, ComparisonFailure, SOURCE};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
-/// So many tables are described at a time.
+/// Number of table descriptions fetched per query.
 const BATCH_SIZE: usize = 500;
-/// A table is described again after an error, because a migration may have changed it meanwhile.
+/// Maximum number of attempts per table. The table's description is read again after an error,
+/// because a migration may have changed it.
 const ATTEMPTS: usize = 3;
-/// The first version that scans a range of pages without reading the whole table.
+/// The first PostgreSQL version that can scan a range of pages without reading the whole table.
 const TID_RANGE_SCAN_VERSION: i32 = 14;
-/// Unlogged tables are on no copy, and Regent's own differ on purpose. 2613 is `pg_largeobject`.
+/// SQL condition for the tables that a standby or upgraded copy must have. Unlogged tables exist on
+/// no copy, and Regent's own tables differ on purpose. OID 2613 is `pg_largeobject`.
 const STORED_TABLES_SQL: &str =
     "(relkind = 'r' OR relkind = 'm' AND relispopulated) AND relpersistence = 'p'
   AND (nspname !~ '^(pg_catalog|information_schema|regent|regent_upgrade)$' OR c.oid = 2613)";
-/// The other site may read only the root of a partitioned table.
+/// SQL condition for the tables replicated to the other site of an active-active pair. That site
+/// may read only the root of a partitioned table.
 const REPLICATED_TABLES_SQL: &str =
     "nspname <> 'regent' AND c.oid IN (SELECT prrelid FROM pg_publication_rel
   JOIN pg_publication p ON p.oid = prpubid AND pubname = 'regent_out')";
 
-/// The key is the primary key, or else the replica identity. A virtual column is stored nowhere. `toast`
-/// names the table of the large values, if clients update rows.
+/// Returns the query that describes a batch of tables. The key is the primary key, or else the
+/// replica identity. Virtual columns are skipped because they are not stored. `toast` is the TOAST
+/// table, and is set only if clients may have updated rows.
 fn describe_tables_sql(condition: &str) -> String {
     format!(
         "SELECT c.oid, format('%I.%I', nspname, relname) AS name, relkind = 'p' AS has_leaves,
@@ -54,13 +58,13 @@ fn describe_tables_sql(condition: &str) -> String {
     )
 }
 
-/// The ways to divide a table.
+/// The ways to divide a table into parts for comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TableSplitMethod {
     Pages,
     Keys,
-    /// By the hashes of its keys. That needs neither their order nor their texts, but each statement reads
-    /// all rows.
+    /// By the hashes of the keys. This depends on neither the keys' order nor their text, but each
+    /// statement reads all rows.
     Hashes,
 }
 
@@ -95,7 +99,8 @@ impl ComparedTable {
         })
     }
 
-    /// The next tables after the one with the number `after`.
+    /// Returns the next batch of tables that meet the SQL condition `which` and whose OID is
+    /// greater than `after`.
     pub async fn next_batch(
         reader: &mut ComparisonReader<'_>,
         which: &str,
@@ -113,7 +118,7 @@ impl ComparedTable {
         self.name == "pg_catalog.pg_largeobject"
     }
 
-    /// The statement for the count and the sum of all its rows.
+    /// Returns the query for the row count and the checksum of the whole table.
     pub fn checksum_sql(&self) -> String {
         format!(
             "SELECT count(*) AS count, sum({})::text AS sum FROM {}",
@@ -168,8 +173,9 @@ impl ComparedTable {
         row_hash_sql(&self.columns.iter().filter(is_key).cloned().collect::<Vec<_>>())
     }
 
-    /// The chunks of its large values. An update can take a row with such a value to a page that the scan has
-    /// passed. The chunks stay where they are.
+    /// Returns a listing of the table's TOAST chunks. They are compared separately, because an
+    /// update can move a row to a page that the scan has already passed, while its chunks stay in
+    /// place.
     fn toast_listing(&self, rows: &RowListing) -> Option<RowListing> {
         let toast = self.toast.as_ref()?;
         let columns = [("chunk_id", 26), ("chunk_seq", 23), ("chunk_data", 17)];
@@ -190,19 +196,20 @@ fn split_by_pages(table: &str) -> RowSplit {
 }
 
 impl ComparedCopyKind {
-    /// The condition on `pg_class c` and `pg_namespace` for the tables whose rows a copy must have.
+    /// Returns the SQL condition on `pg_class c` and `pg_namespace` for the tables whose rows this
+    /// kind of copy must have.
     pub(super) fn table_condition(&self) -> &'static str {
         if matches!(self, Self::Site { .. }) { REPLICATED_TABLES_SQL } else { STORED_TABLES_SQL }
     }
 }
 
 impl Comparison<'_> {
-    /// Compares the rows of each table of the present database.
+    /// Compares the rows of every table in the current database.
     pub async fn compare_tables(&mut self) {
         self.compare_tables_where(self.copy_kind.table_condition()).await;
     }
 
-    /// Compares the rows of these tables, which are named with their schemas.
+    /// Compares the rows of the tables with these schema-qualified names.
     pub async fn compare_named_tables(&mut self, names: &[String]) {
         let names: Vec<_> = names.iter().map(|name| escape_literal(name)).collect();
         self.compare_tables_where(&format!(
@@ -231,7 +238,7 @@ impl Comparison<'_> {
                 }
             }
         }
-        // Without the right, one line stands for all tables.
+        // Report all tables that lack the read privilege in a single message.
         if let Some(first) = unreadable.first() {
             let why = match self.readers[SOURCE].query(&first.checksum_sql()).await {
                 Ok(_) => {
@@ -283,8 +290,8 @@ impl Comparison<'_> {
     }
 }
 
-/// Whether another attempt may compare more. The text of a `regclass` key needs a right on the schema that it
-/// names, and its hash does not.
+/// Returns true if another attempt may compare more of the table. For example, the text of a
+/// `regclass` key needs a privilege on the schema that it names, but its hash does not.
 fn is_worth_retrying(scan: &ListingScan<'_>, by: TableSplitMethod) -> bool {
     let may_pass = |trouble: &ComparisonFailure| match trouble {
         ComparisonFailure::Sql(_, error) if reader::is_denied(error) => {

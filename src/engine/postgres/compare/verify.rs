@@ -1,4 +1,5 @@
-//! A verification on a running primary: against its standbys, or against the other site of its pair.
+//! Verifies a running primary's data against its standbys, or against the other site (half) of its
+//! active-active pair.
 
 use std::time::Duration;
 
@@ -17,18 +18,21 @@ use crate::postgres::names::{AGENT_ROLE, REWIND_ROLE, SITE_LINK_ROLE, VERIFY_APP
 use crate::postgres::replication::canary::with_synchronous_commit;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A copy that is further behind is left out.
+/// A copy that needs longer than this to catch up is excluded from the comparison.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The tables of a site that are neither replicated nor local on purpose.
+/// Query for a site's tables that are neither replicated nor declared as local.
 const UNREPLICATED_TABLES_SQL: &str =
     "SELECT name FROM regent.unguarded WHERE why = 'it is not replicated' ORDER BY name";
-/// A hot standby refuses each statement of a serializable transaction, also the one that would end that.
+/// Connection options for a comparison session. The isolation level must be set at login, because a
+/// hot standby rejects every statement of a serializable transaction, including one that would
+/// change the level.
 const STARTUP_OPTIONS: &str =
     r"-c default_transaction_isolation=read\ committed -c local_preload_libraries=";
 
 impl Postgres {
-    /// A session with the server's own defaults, here or at `source`.
+    /// Opens a session that keeps the server's own defaults, on `source` or, if that is `None`, on
+    /// the local server.
     pub(in crate::postgres) async fn open_reader(
         &self,
         source: Option<&SourceServer>,
@@ -55,14 +59,16 @@ impl Postgres {
         }))
     }
 
-    /// Returns when the primary shows each commit that a copy may have had at the call. Such a commit waits
-    /// for the sync set, and so does this later one. Returns a position after it.
+    /// Waits until every commit that a copy may have had at the time of the call is visible on the
+    /// primary, and returns an LSN after them. It does so with a synchronous commit of its own,
+    /// which waits for the same standbys as those earlier commits.
     pub(in crate::postgres) async fn commit_barrier(&self) -> Result<String, String> {
         let commit = async {
             let by = Instant::now() + CATCH_UP_TIMEOUT;
             let link =
                 SqlSession::open(&self.options, AGENT_ROLE, SessionPurpose::Commits, by).await?;
-            // A row of its own, because the agent's other commits must not wait for this one's lock.
+            // Use a separate row, so that the agent's other commits do not wait for this commit's
+            // lock.
             let sql = with_synchronous_commit(
                 "INSERT INTO regent.canary VALUES (4, 0) ON CONFLICT (id) DO UPDATE SET n = canary.n + 1",
             );
@@ -83,7 +89,8 @@ impl Postgres {
     }
 }
 
-/// Returns when a question on a session answers true.
+/// Polls a boolean query on a session until it returns true. On timeout, fails with the message
+/// `late`.
 async fn wait_until_true(
     session: &dyn OpenSession,
     question: &str,
@@ -170,7 +177,9 @@ impl ComparedServers for ComparedSites<'_> {
         (at == SOURCE).then_some("regent_refill")
     }
 
-    /// The other site echoes a later beat of this one. So each has the other's earlier commits (P12).
+    /// Waits until the other site echoes a later heartbeat of this site, which proves that each has
+    /// the other's earlier commits. The heartbeats are those of the heartbeat loss bound rule
+    /// (P12).
     async fn catch_up(&self, _at: usize) -> Result<(), String> {
         let own = "FROM regent.beat WHERE number = (SELECT number FROM regent.site)";
         let sql = format!("SELECT boot, at {own}");
@@ -179,7 +188,8 @@ impl ComparedServers for ComparedSites<'_> {
         let heartbeat =
             row.and_then(|row| Ok((get::<i64>(&row, "boot")?, get::<i64>(&row, "at")?)));
         let (boot, at) = heartbeat.map_err(|error| error.server_message())?;
-        // The beat after the visible one may have been committed before this call, so the echo must pass it.
+        // The heartbeat after the visible one may have been committed before this call, so the echo
+        // must be later than that one too.
         let question = format!(
             "SELECT echo_boot = {boot} AND echo_at > {at} + {} FROM regent.beat
              WHERE number <> (SELECT number FROM regent.site)",

@@ -1,10 +1,11 @@
-//! `postgresql.auto.conf`, where `ALTER SYSTEM` writes. The server reads it last, so a value that Regent
-//! needs is in force only without a line there.
+//! Edits `postgresql.auto.conf`, the file that `ALTER SYSTEM` writes. PostgreSQL reads it last, so
+//! a line there would override a value that Regent needs.
 //!
-//! No value is lost. One that must give way for a while gets the prefix `regent_suspended.`, and loses it
-//! afterwards: PostgreSQL keeps such a name through each further `ALTER SYSTEM`. One that must give way for
-//! good becomes a comment, which the agent reports until the next `ALTER SYSTEM` drops it. A suspended
-//! value is visible to each role, so only values without secrets are suspended.
+//! The operator's values are preserved. A value that must be overridden temporarily gets the prefix
+//! `regent_suspended.`, which survives later `ALTER SYSTEM` commands and is removed afterwards. A
+//! value that must be overridden permanently becomes a comment, which the agent reports until the
+//! next `ALTER SYSTEM` drops it. Every role can see a suspended value, so values with secrets are
+//! never suspended.
 
 use regent_core::spec::Parameters;
 
@@ -17,18 +18,19 @@ pub(crate) const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
 const SUSPENDED_PREFIX: &str = "regent_suspended.";
 const REMOVED_PREFIX: &str = "# removed by Regent: ";
 
-/// What becomes of a line.
+/// What to do with a line of `postgresql.auto.conf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AutoConfAction {
     Stays,
     Suspended,
-    /// It becomes a comment.
+    /// The line is commented out.
     Removed,
-    /// It goes without a trace.
+    /// The line is deleted.
     Dropped,
 }
 
-/// The file with each setting as `fate` wants it, which gets the name and the value.
+/// Returns the file's text with each setting treated as `fate` decides, given the setting's name
+/// and value.
 pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> AutoConfAction) -> String {
     let in_force = conf_files::parse_settings([text]);
     let mut lines = String::with_capacity(text.len());
@@ -36,7 +38,7 @@ pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> AutoConfAction)
         let line = whole.strip_prefix(SUSPENDED_PREFIX).unwrap_or(whole);
         let prefix = match conf_files::parse_setting(line) {
             None => "",
-            // The operator has set the value again meanwhile.
+            // Drop the suspended line, because the operator has set the value again since.
             Some((key, _)) if line != whole && in_force.contains_key(&key) => continue,
             Some((key, value)) => match fate(&key, &value) {
                 AutoConfAction::Stays => "",
@@ -50,17 +52,18 @@ pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> AutoConfAction)
     lines
 }
 
-/// The values that the operator wants: those in force, and the suspended ones.
+/// Returns the values that the operator has set with `ALTER SYSTEM`, including suspended ones.
 pub(crate) fn operator_values(text: &str) -> Parameters {
     conf_files::parse_settings([rewritten(text, |_, _| AutoConfAction::Stays).as_str()])
 }
 
-/// The values that were removed since the last `ALTER SYSTEM`.
+/// Returns the values that Regent has commented out since the last `ALTER SYSTEM`.
 pub(crate) fn removed_values(text: &str) -> Parameters {
     conf_files::parse_settings(text.lines().filter_map(|line| line.strip_prefix(REMOVED_PREFIX)))
 }
 
-/// What the site asks for: the host's files, then the declaration, then `ALTER SYSTEM`.
+/// Returns the operator's settings. In increasing precedence, they come from the host's files, the
+/// declaration, the agent's configuration and `ALTER SYSTEM`.
 pub(crate) fn requested_settings(options: &PostgresOptions) -> Result<Parameters, DiskError> {
     let mut all =
         conf_files::read_settings_with_includes(&options.data_dir.join("postgresql.conf"))?;

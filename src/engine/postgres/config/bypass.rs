@@ -1,4 +1,5 @@
-//! Keeps the settings of [`BYPASSES`] out of force, wherever they are written (D19).
+//! Disables the settings in [`UNSAFE_SETTINGS`], which could change an instance's role, wherever
+//! they are set. This implements the unsafe settings rule (D19).
 
 use std::path::Path;
 
@@ -9,8 +10,8 @@ use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 
-/// The settings that a start gives as empty. A real target must follow these on the command line: PostgreSQL
-/// refuses even an empty target once another one is set.
+/// Returns the settings that every start sets to empty on the command line. A real recovery target
+/// must come after these, because PostgreSQL rejects even an empty target once another one is set.
 pub(crate) fn settings_to_clear(data_dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
     let version = pg_control::data_version(data_dir).ok().flatten().unwrap_or(u32::MAX);
     let counts = move |it: &&UnsafeSetting| {
@@ -24,7 +25,8 @@ fn alter_system_settings(options: &PostgresOptions) -> Result<Parameters, DiskEr
     Ok(conf_files::parse_settings([text.unwrap_or_default().as_str()]))
 }
 
-/// A sentence for each setting of the declaration or of the host that the agent overrides.
+/// Returns a message for each setting in the declaration or the host's files that the agent
+/// overrides.
 pub(crate) fn ignored_setting_messages(
     options: &PostgresOptions,
 ) -> Result<Vec<String>, DiskError> {

@@ -1,6 +1,5 @@
-//! The files of a PostgreSQL that Regent did not make: their places, and its settings.
-//!
-//! They are read to say what an adoption replaces. Nothing here judges, and nothing is changed.
+//! Locates and parses PostgreSQL configuration files that Regent did not write, for example to
+//! report what an adoption replaces. This module neither validates nor writes any file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,12 +7,12 @@ use std::path::{Path, PathBuf};
 use crate::error::DiskError;
 use crate::postgres::pgdata::durable;
 
-/// Settings that say where files are, or how the server was reached: wrong for a server that Regent
-/// starts, so they are put out of force in the copy of the configuration.
+/// Settings that hold file locations. They would be wrong for a server that Regent starts, so they
+/// are commented out in the copied configuration.
 const FILE_LOCATION_SETTINGS: [&str; 4] =
     ["data_directory", "hba_file", "ident_file", "external_pid_file"];
 
-/// Where the configuration lies.
+/// Paths of `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfigFilePaths {
     pub config: PathBuf,
@@ -21,7 +20,8 @@ pub(crate) struct ConfigFilePaths {
     pub ident: PathBuf,
 }
 
-/// The key and the value of a line of `postgresql.conf`; comments and blank lines have none.
+/// Parses a line of `postgresql.conf` into key and value. Returns `None` for comments and blank
+/// lines.
 pub(crate) fn parse_setting(line: &str) -> Option<(String, String)> {
     let line = line.trim_start();
     let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'))?;
@@ -38,7 +38,8 @@ pub(crate) fn parse_setting(line: &str) -> Option<(String, String)> {
     Some((key.to_ascii_lowercase(), value))
 }
 
-/// Up to the closing quote; a quote is doubled or has a backslash before it.
+/// Reads a quoted value up to its closing quote. A quote inside the value is doubled or preceded by
+/// a backslash.
 fn unquoted(text: &str) -> String {
     let mut value = String::new();
     let mut chars = text.chars().peekable();
@@ -53,7 +54,8 @@ fn unquoted(text: &str) -> String {
     value
 }
 
-/// The settings of these texts, the last one of each key; what is included is not read.
+/// Parses the settings in these texts. The last value of each key wins, and includes are not
+/// followed.
 pub(crate) fn parse_settings<'a>(
     texts: impl IntoIterator<Item = &'a str>,
 ) -> BTreeMap<String, String> {
@@ -61,8 +63,8 @@ pub(crate) fn parse_settings<'a>(
     lines.filter_map(parse_setting).filter(|(key, _)| !key.starts_with("include")).collect()
 }
 
-/// Where the files are: as the command line of the last start says, which the server keeps in
-/// `postmaster.opts`, and as the configuration says; else in the data directory.
+/// Locates the configuration files from the last start's command line in `postmaster.opts`, and
+/// from the configuration itself. They default to the data directory.
 pub(crate) fn locate_files(
     data_dir: &Path,
     config: Option<&Path>,
@@ -85,8 +87,8 @@ pub(crate) fn locate_files(
     Ok(ConfigFilePaths { config, hba, ident })
 }
 
-/// The configuration as it goes on inside the data directory: places are out of force, and what is
-/// included from beside the old file is named by its whole path.
+/// Rewrites a configuration for use inside the data directory: comments out the file locations, and
+/// makes relative includes absolute.
 pub(crate) fn rewrite_for_data_dir(text: &str, from: &Path) -> String {
     let base = durable::parent(from);
     let line = |line: &str| match parse_setting(line) {
@@ -104,8 +106,8 @@ pub(crate) fn rewrite_for_data_dir(text: &str, from: &Path) -> String {
     text.lines().map(line).map(|line| line + "\n").collect()
 }
 
-/// A configuration without the lines that include what is not there, and those lines. Relative paths are
-/// relative to `dir`.
+/// Comments out the includes whose targets do not exist, and returns the new text and those lines.
+/// Relative paths are resolved against `dir`.
 pub(crate) fn without_missing_includes(text: &str, dir: &Path) -> (String, Vec<String>) {
     let mut absent = Vec::new();
     let mut kept = String::with_capacity(text.len());
@@ -122,7 +124,8 @@ pub(crate) fn without_missing_includes(text: &str, dir: &Path) -> (String, Vec<S
     (kept, absent)
 }
 
-/// The settings of a file and of all that it includes but Regent's own file, the last one of each key.
+/// Reads the settings of a file and of everything it includes, except Regent's own file. The last
+/// value of each key wins.
 pub(crate) fn read_settings_with_includes(
     file: &Path,
 ) -> Result<BTreeMap<String, String>, DiskError> {
@@ -131,7 +134,7 @@ pub(crate) fn read_settings_with_includes(
     Ok(found)
 }
 
-/// PostgreSQL's own limit for files that include each other.
+/// PostgreSQL's limit on the nesting depth of included files.
 const MAX_DEPTH: u32 = 10;
 
 fn read_recursive(

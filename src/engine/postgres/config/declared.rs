@@ -1,9 +1,9 @@
-//! The settings that the service declares for this instance.
+//! Applies the PostgreSQL settings that the service declares for this instance.
 //!
-//! PostgreSQL judges them before they are written, and the last ones that it took are kept in
-//! `state_dir/declared`. So a start without a coordinator has them, too. They stand in Regent's own
-//! file: they override `postgresql.conf`, and what Regent needs overrides them. Of a declaration and an
-//! `ALTER SYSTEM`, the newer one counts.
+//! The settings are validated with PostgreSQL before they are written. The last accepted ones are
+//! saved in `state_dir/declared`, so that a start without a reachable coordinator has them too.
+//! They are written to Regent's own file, where they override `postgresql.conf` but not the values
+//! that Regent needs. Between a declaration and an `ALTER SYSTEM`, the newer one wins.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -26,17 +26,19 @@ use crate::postgres::programs::Programs;
 
 const SERVER_VERSION_SETTING: &str = "server_version";
 
-/// What PostgreSQL refuses: the name of a parameter, `access[N]` or `ident`, and why.
+/// Validates declared settings with PostgreSQL. Returns each rejected item (a parameter,
+/// `access[N]` or `ident`) with the reason.
 ///
 /// # Errors
-/// When its programs cannot be asked.
+/// When the PostgreSQL programs cannot be run.
 pub(crate) async fn validate(
     options: &PostgresOptions,
     programs: &Programs,
     desired: &DeclaredSettings,
 ) -> Result<Vec<(String, String)>, DiskError> {
     let mut problems = Vec::new();
-    // All at once, because that is the usual case. One by one only to name what is wrong.
+    // Test all parameters at once, because they are usually valid. Test them one by one only to
+    // identify the invalid ones.
     if let Err(why) =
         trial_start::validate_parameters(options, programs, &desired.parameters).await?
     {
@@ -68,7 +70,8 @@ pub(crate) async fn validate(
     Ok(problems)
 }
 
-/// Writes the maps at each look, because a clone, a rewind and a cutover bring another `pg_ident.conf`.
+/// Writes the declared user name maps if they differ. This runs on every check, because a clone,
+/// rewind, restore or upgrade replaces `pg_ident.conf`.
 async fn reconcile_ident_maps(
     pg: &Postgres,
     postmaster: Option<&dyn ServerProcess>,
@@ -76,7 +79,8 @@ async fn reconcile_ident_maps(
     let write = |options: &PostgresOptions, programs: &Programs| {
         maps::write(options, &options.declared.current().ident, programs.owner)
     };
-    // The directory of a server that does not run may be of another system.
+    // Write only while the server runs. Otherwise the data directory may belong to a different
+    // cluster.
     if let Some(postmaster) = postmaster
         && pg.modify_files(write).await?
     {
@@ -85,8 +89,8 @@ async fn reconcile_ident_maps(
     Ok(())
 }
 
-/// Puts settings in force, as far as that needs no restart. Returns what PostgreSQL refuses; the present ones
-/// stay then.
+/// Applies the declared settings, as far as that needs no restart. Returns the items that
+/// PostgreSQL rejects; in that case the current settings are kept.
 pub(crate) async fn apply(
     pg: &Postgres,
     desired: DeclaredSettings,
@@ -133,12 +137,13 @@ pub(crate) async fn apply(
     Ok(Vec::new())
 }
 
-/// A version without the packager's words behind it.
+/// Strips the packager's suffix from a version string.
 fn version_number(version: &str) -> String {
     version.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
-/// The version that a start would run. The program is asked again only when its file has changed.
+/// Returns the PostgreSQL version that the next start would run. The result is cached until the
+/// executable changes.
 async fn installed_version(pg: &Postgres) -> Result<Option<String>, DiskError> {
     let file = pg.run_file_io(|_, programs| Ok(programs.path("postgres").metadata().ok())).await?;
     let Some(file) = file.map(|it| (it.ino(), it.ctime())) else { return Ok(None) };
@@ -157,7 +162,8 @@ async fn installed_version(pg: &Postgres) -> Result<Option<String>, DiskError> {
     Ok(version)
 }
 
-/// The settings of the running server that only a restart changes. Its version is one of them.
+/// Returns the settings of the running server that are pending a restart. A newly installed
+/// PostgreSQL version counts as such a setting.
 pub(crate) async fn pending_restart_settings(
     pg: &Postgres,
     link: &SqlSession,
@@ -187,7 +193,8 @@ pub(crate) async fn pending_restart_settings(
             continue;
         }
         if let Some(of_site) = libraries::without_regent_libraries(&current_value) {
-            // The server compares the files with the whole list, so its own flag says nothing.
+            // Ignore `pending_restart` here: the server compares the files with the full list,
+            // which includes Regent's own libraries.
             let asked = pg
                 .run_file_io(|options, _| alter_system::requested_settings(options))
                 .await
@@ -197,8 +204,8 @@ pub(crate) async fn pending_restart_settings(
             }
             current_value = of_site.to_owned();
         } else if get::<bool>(row, "is_fixed")? && !standby_minimums::has_standby_minimum(&name) {
-            // Each start gives addresses and the like on the command line. It does so for the settings that a
-            // standby demands only as long as that is needed.
+            // Every start passes addresses and similar settings on the command line. The minimum
+            // values that a standby requires are passed there only while necessary.
             continue;
         }
         let dir = &pg.options.data_dir;
@@ -215,7 +222,8 @@ pub(crate) async fn pending_restart_settings(
             lowers,
         });
     }
-    // The command line keeps what the last start gave there, whatever the files say.
+    // Report only values that a restart would change. The command line keeps the value from the
+    // last start, whatever the files say.
     all.retain(|one| one.current_value != one.value_after_restart);
     Ok(all)
 }

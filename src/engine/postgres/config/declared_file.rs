@@ -1,4 +1,5 @@
-//! The file in which the agent keeps the declared settings that PostgreSQL took last.
+//! Reads and formats the file in which the agent saves the last declared settings that PostgreSQL
+//! accepted.
 
 use std::path::PathBuf;
 
@@ -47,7 +48,7 @@ pub(crate) fn declared_settings_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join(DECLARED_SETTINGS_FILE)
 }
 
-/// Takes up what was kept by an earlier start of the agent.
+/// Loads the declared settings that an earlier run of the agent saved.
 pub(crate) fn load(options: &PostgresOptions) -> Result<(), DiskError> {
     let kept = durable::read(&declared_settings_path(options))?
         .and_then(|text| DeclaredSettings::parse(&text));

@@ -1,7 +1,8 @@
-//! The configuration of a clone of an outside primary.
+//! Rewrites the configuration of a clone of an external primary.
 //!
-//! The source's files name its own directories, certificates and archive. With them the copy would not start,
-//! or would write to the source's archive. So one new file has the other settings.
+//! The source's files refer to its own directories, certificates and archive. With them the clone
+//! would fail to start, or would write to the source's archive. So they are replaced by one file
+//! with only the remaining settings.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use crate::postgres::config::{alter_system, conf_files, managed};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
-/// Beginnings of the settings that belong to the source's hosts, its archive or its replication.
+/// Name prefixes of the settings that are specific to the source's hosts, archive or replication.
 #[rustfmt::skip]
 const SOURCE_SPECIFIC_PREFIXES: [&str; 21] = [
     "archive_", "cluster_name", "config_file", "data_directory", "external_pid_file", "hba_file",
@@ -19,7 +20,8 @@ const SOURCE_SPECIFIC_PREFIXES: [&str; 21] = [
     "sync_replication_slots", "synchronized_standby_slots", "synchronous_standby_names", "unix_socket_",
 ];
 
-/// Replaces the settings in the new clone `dir`. `state_dir/source.conf` keeps the source's values.
+/// Replaces the configuration in the new clone `dir`. The omitted settings are saved in
+/// `state_dir/source.conf`.
 pub(crate) fn adapt_clone_config(
     options: &PostgresOptions,
     dir: &Path,

@@ -1,8 +1,9 @@
-//! The files of this host in the data directory: settings, access rules, maps, certificates.
+//! Preserves the host-specific files in the data directory: settings, access rules, user name maps
+//! and certificates.
 //!
-//! A rewind and a clone bring those of the source, and hosts differ in memory, paths and certificates. So
-//! the last valid ones are kept in `state_dir/own`, and put back afterwards. If the server refuses them
-//! there, the source's settings stay in force.
+//! A rewind or a clone brings the source's files, but hosts differ in memory, paths and
+//! certificates. So the last valid files are saved in `state_dir/own` and restored afterwards. If
+//! PostgreSQL then rejects them, the source's settings are used.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -17,11 +18,12 @@ use crate::postgres::pgdata::marker;
 use crate::postgres::programs::Programs;
 
 pub(super) const SAVED_FILES_DIR: &str = "own";
-/// In `own`, where the link `pg_wal` leads to.
+/// File among the saved host files that records the target of the `pg_wal` symlink.
 const WAL_LINK_FILE: &str = ".pg_wal";
 const POSTGRESQL_CONF: &str = "postgresql.conf";
 const AUTO_CONF: &str = "postgresql.auto.conf";
-/// Files of the database itself. Any other file at the top of the directory is the host's.
+/// Files that belong to the database itself. Any other top-level file in the data directory is
+/// host-specific.
 pub(crate) const DATABASE_FILES: [&str; 11] = [
     "PG_VERSION",
     "backup_label",
@@ -35,15 +37,18 @@ pub(crate) const DATABASE_FILES: [&str; 11] = [
     "tablespace_map",
     "tablespace_map.old",
 ];
-/// Directories of the database, and of its log. Others may hold included settings.
+/// Directories that belong to the database or its log. Other directories may hold included
+/// settings.
 const DATABASE_DIRS: [&str; 5] = ["base", "global", "log", "lost+found", "pg_log"];
-/// Settings and certificates are small; a larger file is something else.
+/// Maximum size of a host file. Settings and certificates are small, so a larger file is something
+/// else.
 pub(super) const MAX_BYTES: u64 = 1 << 20;
-/// The most files of one directory.
+/// Maximum number of host files taken from one directory.
 pub(super) const MAX_FILES: usize = 200;
 
 pub(super) fn is_host_file(name: &str) -> bool {
-    // The link to the WAL belongs to one copy. Another copy that got it would share that WAL.
+    // The `pg_wal` symlink belongs to one data directory. Another directory that received it would
+    // share the same WAL.
     !DATABASE_FILES.contains(&name)
         && name != "pg_wal"
         && !name.starts_with("regent.")
@@ -55,7 +60,8 @@ pub(super) fn is_host_dir(name: &str) -> bool {
         && !["pg_", "pgsql_tmp", "regent."].iter().any(|it| name.starts_with(it))
 }
 
-/// Paths of the host's files, relative to `dir`: those at its top, and one level below.
+/// Lists the host-specific files at the top of `dir` and one level below, as paths relative to
+/// `dir`.
 pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let mut found = Vec::new();
     for name in durable::list_dir(dir)? {
@@ -80,7 +86,8 @@ pub(super) fn is_small_file_or_link(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|meta| meta.is_symlink() || is_file(&meta))
 }
 
-/// Whether the agent has kept a copy of this file of `dir`, or of each file in this directory of `dir`.
+/// Returns true if the agent has saved a copy of the entry `name` of `dir`. For a directory, every
+/// file in it must have a copy.
 pub(crate) fn has_saved_copy(options: &PostgresOptions, dir: &Path, name: &str) -> bool {
     let kept = options.state_dir.join(SAVED_FILES_DIR);
     let has_copy = |file: &Path| {
@@ -98,7 +105,7 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Dis
     move |source| DiskError::Io { what, path, source }
 }
 
-/// Copies a file or a link, unless the same is there already.
+/// Copies a file or a symlink, unless the destination is already identical.
 fn copy(from: &Path, to: &Path, owner: FileOwner) -> Result<(), DiskError> {
     durable::make_dir(durable::parent(to), owner)?;
     if let Ok(target) = fs::read_link(from) {
@@ -115,10 +122,10 @@ fn copy(from: &Path, to: &Path, owner: FileOwner) -> Result<(), DiskError> {
     durable::replace(to, &bytes, owner, regent_files::Flush::Content)
 }
 
-/// Keeps the host's files as they are now. Call it only while the server takes them.
+/// Saves a copy of the host's current files. Call this only if PostgreSQL accepts them.
 pub(crate) fn save(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
     let (dir, kept) = (&options.data_dir, options.state_dir.join(SAVED_FILES_DIR));
-    // From the first write of a rewind until its end, the directory may have the source's files.
+    // During an unfinished rewind, the directory may contain the source's files.
     if !dir.join(POSTGRESQL_CONF).is_file()
         || marker::interrupted(options)?.as_deref() == Some("rewind")
     {
@@ -141,7 +148,8 @@ pub(crate) fn save(options: &PostgresOptions, owner: FileOwner) -> Result<(), Di
     Ok(())
 }
 
-/// Keeps them before a rewind or a clone, if the server takes them; else those of before stay.
+/// Saves the host's files before a rewind or a clone, if PostgreSQL accepts them. Otherwise the
+/// previously saved files are kept.
 pub(crate) async fn save_if_valid(pg: &Postgres) -> Result<(), DiskError> {
     let (options, programs) = (&pg.options, pg.programs());
     if !options.data_dir.join(POSTGRESQL_CONF).is_file()
@@ -152,8 +160,8 @@ pub(crate) async fn save_if_valid(pg: &Postgres) -> Result<(), DiskError> {
     pg.modify_files(|options, programs| save(options, programs.owner)).await
 }
 
-/// Gives the staged copy of `staged` the host's files, as if it had kept them itself. It does not get the
-/// link to the instance's WAL, which its next copy would remove as outdated.
+/// Copies the host's files into the state directory of a staged copy. The record of the instance's
+/// WAL symlink is left out, because the staged copy's next clone would remove that WAL as outdated.
 pub(crate) fn copy_for_staging(
     live: &PostgresOptions,
     staged: &PostgresOptions,
@@ -167,7 +175,7 @@ pub(crate) fn copy_for_staging(
     files.into_iter().try_for_each(|file| copy(&from.join(&file), &to.join(file), owner))
 }
 
-/// Whether one of the host's files has changed since it was lent to the staged copy.
+/// Returns true if one of the host's files has changed since it was copied for the staged copy.
 pub(crate) fn has_changed_since_staging(
     live: &PostgresOptions,
     staged: &PostgresOptions,
@@ -177,8 +185,8 @@ pub(crate) fn has_changed_since_staging(
     Ok(dir.join(POSTGRESQL_CONF).is_file() && list(dir)?.iter().any(differs))
 }
 
-/// Puts the host's files into a new cluster of another version. The inner error says why that version
-/// refuses them.
+/// Copies the host's files into a new cluster of another PostgreSQL version. The inner error
+/// explains why that version rejects them.
 pub(crate) async fn carry_over(
     options: &PostgresOptions,
     programs: &Programs,
@@ -191,7 +199,7 @@ pub(crate) async fn carry_over(
     Ok(trial_start::configured_value(programs, dir, None, "port").await?.map(drop))
 }
 
-/// Where this host's WAL was, if that was outside of the data directory.
+/// Returns this host's current or last known WAL directory, if that is outside the data directory.
 pub(crate) fn wal_link_target(options: &PostgresOptions) -> Result<Option<PathBuf>, DiskError> {
     if let Some(target) = durable::link_target(&options.data_dir.join("pg_wal")) {
         return Ok(Some(target));
@@ -200,7 +208,7 @@ pub(crate) fn wal_link_target(options: &PostgresOptions) -> Result<Option<PathBu
     Ok(kept.map(|text| PathBuf::from(text.trim())).filter(|path| path.is_absolute()))
 }
 
-/// Puts the host's files into `dir`, whose files came from another instance.
+/// Restores the host's saved files into `dir`, whose files came from another instance.
 pub(crate) async fn restore_saved(
     options: &PostgresOptions,
     programs: &Programs,
@@ -227,8 +235,8 @@ pub(crate) async fn restore_saved(
     write_source_config(dir, owner, &theirs.0.unwrap_or_default())
 }
 
-/// Writes the source's settings without the files that they include and this host does not have. With
-/// them the server would not start.
+/// Writes the source's `postgresql.conf` without the includes that are missing on this host,
+/// because they would prevent the server from starting.
 fn write_source_config(dir: &Path, owner: FileOwner, theirs: &str) -> Result<(), DiskError> {
     let (text, absent) = conf_files::without_missing_includes(theirs, dir);
     for line in &absent {

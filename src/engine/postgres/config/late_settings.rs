@@ -1,6 +1,8 @@
-//! Declared settings that a plain trial start does not use: those of TLS, and the libraries of a login.
+//! Validates the declared settings that a plain trial start does not exercise: TLS settings, and
+//! libraries that are loaded at login.
 //!
-//! Earlier releases took them unchecked. So only a new value is refused, and a stored one stays in force.
+//! Earlier releases accepted these unchecked, so only new values are rejected, and a stored value
+//! stays in effect.
 
 use regent_core::spec::Parameters;
 
@@ -10,7 +12,7 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 use crate::postgres::task::run_blocking;
 
-/// The new values of `wanted` with which a start or a login would fail, each with the cause.
+/// Returns each new setting that would make a start or a login fail, with the cause.
 pub(crate) async fn validate(
     options: &PostgresOptions,
     programs: &Programs,
@@ -30,7 +32,7 @@ pub(crate) async fn validate(
         } else {
             None
         };
-        // Settings of TLS are tried together, and have one cause.
+        // The TLS settings are tested together, so report their common cause only once.
         let why = why.filter(|why| problems.iter().all(|(_, known)| known != why));
         problems.extend(why.map(|why| (format!("parameters.{key}"), why)));
     }
@@ -43,11 +45,11 @@ async fn tls_fault(
     desired: &Parameters,
 ) -> Result<Option<String>, DiskError> {
     let Some(files) = &options.tls else { return Ok(None) };
-    // A check runs no declared program.
+    // Skip `ssl_passphrase_command`, because validation must not run a declared program.
     let is_tried = |key: &str| key.starts_with("ssl_") && !key.starts_with("ssl_passphrase");
     let mut tried = Parameters::from([("ssl".to_owned(), "on".to_owned())]);
     for (key, value) in desired.iter().filter(|(key, _)| is_tried(key)) {
-        // A relative path starts at the data directory, and the trial runs in another one.
+        // Make relative paths absolute, because the trial start runs outside the data directory.
         let is_path = !value.is_empty() && (key.ends_with("_file") || key.ends_with("_dir"));
         let value = if is_path {
             options.data_dir.join(value).display().to_string()

@@ -1,8 +1,9 @@
-//! The libraries that a start or a login loads. PostgreSQL's own program tries them, in an empty directory.
+//! Manages the shared libraries that PostgreSQL loads at start or at login, and tests them with a
+//! trial start in an empty directory.
 //!
-//! A minor upgrade replaces the libraries on disk while the old server runs, and a new library may need a
-//! symbol that the old server lacks. So the postmaster loads each library that Regent uses, and its children
-//! inherit it.
+//! A minor upgrade replaces the libraries on disk while the old server runs, and a new library may
+//! need a symbol that the old server lacks. So the postmaster preloads every library that Regent
+//! uses, and its backends inherit them.
 
 use regent_core::spec::Parameters;
 
@@ -15,41 +16,47 @@ pub(crate) const STARTUP_LIBRARIES_SETTING: &str = "shared_preload_libraries";
 pub(crate) const LOGIN_LIBRARY_SETTINGS: [&str; 2] =
     ["session_preload_libraries", LOCAL_PRELOAD_SETTING];
 const LOCAL_PRELOAD_SETTING: &str = "local_preload_libraries";
-/// The `session_preload_libraries` of Regent's roles, which keeps the site's list out of their logins. It
-/// cannot be empty, because `pg_dump` writes an empty list as SQL that cannot be restored. Each installation
-/// has this library. It runs no code when it is loaded, and needs only five functions of the server.
+/// The `session_preload_libraries` value of Regent's roles, which keeps the operator's libraries
+/// out of their sessions. It cannot be empty, because `pg_dump` writes an empty list as SQL that
+/// cannot be restored. This library exists in every installation, runs no code when loaded, and
+/// needs only five server functions.
 pub(crate) const ROLE_PRELOAD_LIBRARY: &str = "$libdir/utf8_and_iso8859_1";
-/// That setting in the roles that earlier releases made.
+/// The `session_preload_libraries` value of the roles that earlier releases created.
 pub(crate) const LEGACY_ROLE_PRELOAD_LIBRARY: &str = "plpgsql";
-/// For logins; for Regent's functions and triggers; for each new stream of a standby; and for that of a site.
-/// The third cannot be left out: that of 15.20 does not load into 15.18.
+/// The libraries that Regent preloads: for its roles' logins, its functions and triggers, a
+/// standby's WAL receiver, and logical replication in an active-active pair. `libpqwalreceiver` is
+/// needed because, for example, the one from 15.20 does not load into 15.18.
 const REGENT_LIBRARIES: [&str; 4] =
     [ROLE_PRELOAD_LIBRARY, "$libdir/plpgsql", "$libdir/libpqwalreceiver", "$libdir/pgoutput"];
-/// How PostgreSQL says that a file is missing or of another version. Other faults may be those of the try.
+/// PostgreSQL's error messages for a missing or incompatible library. Other errors may be caused by
+/// the trial start itself.
 const LOAD_ERROR_MESSAGES: [&str; 3] =
     ["could not access file", "could not load library", "incompatible library"];
 
-/// The value of [`AT_START`] for a start: the site's list, and then Regent's libraries.
+/// Returns the value of [`STARTUP_LIBRARIES_SETTING`] for a start: the operator's list followed by
+/// Regent's libraries.
 pub(crate) fn with_regent_libraries(of_site: &str) -> String {
     let all: Vec<_> =
         [of_site.trim()].into_iter().filter(|it| !it.is_empty()).chain(REGENT_LIBRARIES).collect();
     all.join(",")
 }
 
-/// The site's part of a value of [`with_own`]. `None` for any other value.
+/// Extracts the operator's list from a value built by [`with_regent_libraries`]. Returns `None` for
+/// any other value.
 pub(crate) fn without_regent_libraries(in_force: &str) -> Option<&str> {
     let of_site = in_force.strip_suffix(&REGENT_LIBRARIES.join(","))?;
     Some(of_site.strip_suffix(',').unwrap_or(of_site))
 }
 
-/// The directory `$libdir`, in the layouts of the usual packages and of a build from source.
+/// Finds `$libdir`, trying the layouts of the common packages and of a source build.
 pub(crate) fn find_libdir(programs: &Programs) -> Option<std::path::PathBuf> {
     let root = programs.bin.canonicalize().ok()?.parent()?.to_owned();
     let places = ["lib", "lib/postgresql", "lib64/pgsql", "lib/pgsql"].map(|it| root.join(it));
     places.into_iter().find(|dir| dir.join("plpgsql.so").is_file())
 }
 
-/// Why the server cannot load `list`, the value of the setting `key`. `asked` are the site's settings.
+/// Returns the reason why PostgreSQL cannot load `list`, the value of the setting `key`, or `None`
+/// if it can. `asked` holds the operator's settings.
 pub(crate) async fn load_error(
     (options, programs): (&PostgresOptions, &Programs),
     asked: &Parameters,
@@ -78,7 +85,8 @@ pub(crate) async fn load_error(
         .map(|why| format!("{key}: {why}")))
 }
 
-/// Why a start would fail for its libraries.
+/// Returns the reason why the configured `shared_preload_libraries` would make a start fail, if
+/// any.
 pub(crate) async fn startup_load_error(
     options: &PostgresOptions,
     programs: &Programs,

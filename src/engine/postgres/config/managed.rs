@@ -1,10 +1,11 @@
-//! The settings that Regent manages: its own file, included last from `postgresql.conf`.
+//! Writes the settings that Regent manages into its own file, which `postgresql.conf` includes
+//! last.
 //!
-//! The server reads `postgresql.auto.conf` last, so that file would override this one. Whenever Regent
-//! writes this file, it puts the lines there out of force that it [needs](crate::postgres::config::required)
-//! to. On disk the server is closed: it listens nowhere, and a start by hand fails (protocol.md E3).
-//! Passwords never stand here: the agent's monitoring role, and every holder of `pg_monitor`, can read
-//! `primary_conninfo`.
+//! PostgreSQL reads `postgresql.auto.conf` even later, so each write also disables the lines there
+//! that override a [required](crate::postgres::config::required) value. Under the manual start
+//! lockout rule (E3), the configuration on disk listens on no address, so that a manual start
+//! fails. The file never contains passwords, because every member of `pg_monitor`, including the
+//! agent's role, can read `primary_conninfo`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -38,9 +39,9 @@ const SYNCHRONIZED_STANDBY_SLOTS: &str = "synchronized_standby_slots";
 const MAX_SLOT_WAL_KEEP_SIZE: &str = "max_slot_wal_keep_size";
 const TEMPORARY_SLOT: &str = "wal_receiver_create_temp_slot";
 const RECEIVER_TIMEOUT: &str = "wal_receiver_timeout";
-/// The first version whose standbys synchronise logical slots.
+/// The first PostgreSQL version whose standbys synchronize logical slots.
 const SLOT_SYNC_VERSION: u32 = 17;
-/// The first version whose standbys can have logical slots at all.
+/// The first PostgreSQL version whose standbys can have logical slots.
 const STANDBY_LOGICAL_SLOTS_VERSION: u32 = 16;
 const STREAMING_DELAY: &str = "max_standby_streaming_delay";
 const ARCHIVE_DELAY: &str = "max_standby_archive_delay";
@@ -49,17 +50,17 @@ const DELAYS: [&str; 3] = [STREAMING_DELAY, ARCHIVE_DELAY, APPLY_DELAY];
 const HOT_STANDBY_FEEDBACK: &str = "hot_standby_feedback";
 const SYNCHRONOUS_COMMIT: &str = "synchronous_commit";
 const PASSWORD_ENCRYPTION: &str = "password_encryption";
-/// The first version that stores new passwords for SCRAM by itself.
+/// The first PostgreSQL version that stores new passwords as SCRAM by default.
 const SCRAM_DEFAULT_VERSION: u32 = 14;
 
-/// A hot standby refuses every query of a session with this default. The session can still log in
-/// and ask whether the server can be written: `SHOW` needs no snapshot.
+/// When this setting is `serializable`, a hot standby rejects every query. A client can still log
+/// in and check whether the server is writable, because `SHOW` needs no snapshot.
 const DEFAULT_ISOLATION: &str = "default_transaction_isolation";
 const QUERY_BLOCKING_ISOLATION: &str = "serializable";
 
-/// Makes a standby refuse the queries of clients, or no longer. Regent's own sessions set the
-/// isolation that they need. The file is written only if the value changes, because each promotion
-/// waits for this.
+/// Makes a standby reject client queries, or accept them again. Regent's sessions are unaffected,
+/// because they set their own isolation level. The file is written only if the value changes,
+/// because every promotion waits for this step.
 pub(crate) fn refuse_queries(
     options: &PostgresOptions,
     refuse: bool,
@@ -79,17 +80,18 @@ pub(crate) fn refuse_queries(
     }
 }
 
-/// The managed file as it is, key by key.
+/// The contents of Regent's managed configuration file, as keys and values.
 pub(crate) struct ManagedSettings {
     data_dir: PathBuf,
     version: u32,
     owner: FileOwner,
     map: BTreeMap<String, String>,
-    /// Settings whose declaration has just changed.
+    /// Settings whose declaration has just changed, and therefore takes precedence over
+    /// `ALTER SYSTEM`.
     newly_declared: BTreeSet<String>,
 }
 
-/// A line of `postgresql.conf`.
+/// Formats a setting as a line of `postgresql.conf`.
 pub(crate) fn format_setting(key: &str, value: &str) -> String {
     format!("{key} = {}\n", quote(value))
 }
@@ -99,9 +101,10 @@ fn unquote(text: &str) -> Option<String> {
     Some(inner.replace("''", "'").replace("\\\\", "\\"))
 }
 
-/// How to connect for a stream. The password comes from the passfile. The upstream notices within two
-/// seconds that a standby is gone; other receivers of WAL keep the site's own limit. A standby of version 17
-/// or later asks the database named here for its logical slots.
+/// Builds `primary_conninfo` for streaming from `upstream`. The password comes from the passfile.
+/// `wal_sender_timeout` is set per connection, so the upstream notices a dead standby within two
+/// seconds while other WAL receivers keep the operator's timeout. From PostgreSQL 17 on, `dbname`
+/// is used to synchronize logical slots.
 pub(crate) fn conninfo(upstream: &Upstream, options: &PostgresOptions) -> String {
     let (user, tls) = replication_login(options, &upstream.host, upstream.port);
     let outside = options.external_source_at(&upstream.host, upstream.port);
@@ -119,7 +122,7 @@ pub(crate) fn conninfo(upstream: &Upstream, options: &PostgresOptions) -> String
     )
 }
 
-/// The role that streams from this server, and the words for TLS, as a connection string has them.
+/// Returns the replication user and the TLS parameters for a connection string to this server.
 pub(crate) fn replication_login(
     options: &PostgresOptions,
     host: &str,
@@ -137,8 +140,9 @@ pub(crate) fn replication_login(
     }
 }
 
-/// The words by which libpq connects to the last known addresses of `host`, and still verifies that name.
-/// They belong at the end of a connection string. A walreceiver that waits for DNS cannot even be ended.
+/// Returns connection parameters that make libpq use the last known addresses of `host` while still
+/// verifying that name. They must come last in the connection string. This avoids DNS, because a
+/// WAL receiver that waits for DNS cannot even be terminated.
 pub(crate) fn hostaddr_params(host: &str) -> String {
     let known: Vec<_> =
         regent_names::cached_addresses(host).iter().map(ToString::to_string).collect();
@@ -149,10 +153,10 @@ pub(crate) fn hostaddr_params(host: &str) -> String {
     format!(" host={} hostaddr={}", conn_value(&hosts), known.join(","))
 }
 
-/// A `.partial` file that cannot be stored must not block the archiver. A promotion names that file after
-/// the timeline that it leaves, so two promotions from one segment produce two contents under one name, and
-/// the backup program refuses the second forever. No restore reads the file, because the first segment of the
-/// new timeline has the same records.
+/// Builds `archive_command`, which ignores failures for `.partial` files so that they cannot block
+/// the archiver. Two promotions from the same segment produce different `.partial` files with one
+/// name, and the backup program would reject the second forever. No restore needs the file, because
+/// the new timeline's first segment has the same records.
 fn archive_command(archive: &crate::postgres::Archive, options: &PostgresOptions) -> String {
     let command = archive.command(options);
     format!(
@@ -161,7 +165,7 @@ fn archive_command(archive: &crate::postgres::Archive, options: &PostgresOptions
 }
 
 impl ManagedSettings {
-    /// Reads the file; an absent one is empty.
+    /// Reads the managed file. A missing file is treated as empty.
     pub(crate) fn load(data_dir: &Path, owner: FileOwner) -> Result<Self, DiskError> {
         let text = durable::read(&data_dir.join(REGENT_CONF_FILE))?.unwrap_or_default();
         let map = text
@@ -173,19 +177,20 @@ impl ManagedSettings {
         Ok(Self { map, ..Self::empty(data_dir, owner) })
     }
 
-    /// Nothing of what is on disk: another instance's file was copied there.
+    /// Starts with no settings and ignores the file on disk, which was copied from another
+    /// instance.
     pub(crate) fn empty(data_dir: &Path, owner: FileOwner) -> Self {
         let version = pg_control::data_version(data_dir).ok().flatten().unwrap_or(0);
         let (map, newly_declared) = Default::default();
         Self { data_dir: data_dir.to_owned(), version, owner, map, newly_declared }
     }
 
-    /// A value as it is on disk.
+    /// Returns a setting's value, or an empty string if it is not set.
     pub(crate) fn get(&self, key: &str) -> &str {
         self.map.get(key).map_or("", String::as_str)
     }
 
-    /// All of it.
+    /// Iterates over all settings as keys and values.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&str, &str)> {
         self.map.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
@@ -194,7 +199,8 @@ impl ManagedSettings {
         self.map.insert(key.to_owned(), value.to_string());
     }
 
-    /// Ends an override: the setting has the declared value, or else that of the host's own files.
+    /// Removes Regent's override, so that the setting has its declared value, or else the value
+    /// from the host's own files.
     fn reset_to_declared(&mut self, key: &str, options: &PostgresOptions) {
         let declared = options.declared.current().parameters;
         match options.settings.get(key).or_else(|| declared.get(key)) {
@@ -203,7 +209,7 @@ impl ManagedSettings {
         }
     }
 
-    /// Whether Regent needs the value that this file has for `key`.
+    /// Returns whether Regent requires the value that this file has for `key`.
     pub(crate) fn requirement(&self, key: &str) -> ManagedValueRequirement {
         let value = self.map.get(key);
         value.map_or(ManagedValueRequirement::None, |value| {
@@ -211,11 +217,13 @@ impl ManagedSettings {
         })
     }
 
-    /// Gives way where the site asks for something that no promise forbids. Returns whether anything changed.
+    /// Adopts the operator's settings wherever that breaks none of Regent's guarantees. Returns
+    /// true if anything changed.
     pub(crate) fn refresh_operator_settings(&mut self, options: &PostgresOptions) -> bool {
         let before = self.map.clone();
         self.apply_operator_preferences(options);
-        // Otherwise WAL would go to the former repository, and backups to the new one.
+        // Update `archive_command` too. Otherwise WAL would go to the former repository, and
+        // backups to the new one.
         if let Some(it) = options
             .archive
             .as_ref()
@@ -223,7 +231,7 @@ impl ManagedSettings {
         {
             self.set("archive_command", archive_command(it, options));
         }
-        // A primary replays nothing, so it needs none of the values of its promotion.
+        // A primary replays no WAL, so the delay overrides from its promotion are no longer needed.
         if !self.data_dir.join("standby.signal").exists() {
             DELAYS.into_iter().for_each(|key| self.reset_to_declared(key, options));
         }
@@ -231,7 +239,7 @@ impl ManagedSettings {
     }
 
     fn apply_operator_preferences(&mut self, options: &PostgresOptions) {
-        // The review reports a file that cannot be read.
+        // An unreadable file is ignored here, because the configuration review reports it.
         let asked =
             crate::postgres::config::alter_system::requested_settings(options).unwrap_or_default();
         let waits_longer =
@@ -243,12 +251,13 @@ impl ManagedSettings {
         }
     }
 
-    /// Archives by the site's backup program. Declared settings override these.
+    /// Configures WAL archiving through the backup program. Declared settings override these
+    /// values.
     fn configure_archiving(&mut self, options: &PostgresOptions) {
         let keys = ["archive_mode", "archive_command", "archive_timeout"];
         if let Some(archive) = &options.archive {
             let command = archive_command(archive, options);
-            // The timeout bounds what is lost with all hosts.
+            // `archive_timeout` bounds the data loss if all hosts are lost.
             keys.into_iter()
                 .zip(["on", &command, "60"])
                 .for_each(|(key, value)| self.set(key, value));
@@ -257,7 +266,7 @@ impl ManagedSettings {
         }
     }
 
-    /// Keeps a delayed standby behind although it has no upstream.
+    /// Keeps a delayed standby's `recovery_min_apply_delay` in effect while it has no upstream.
     pub(crate) fn keep_delay(&mut self, options: &PostgresOptions) {
         let keeps = options.shared.keeps_delay.load(std::sync::atomic::Ordering::Relaxed);
         if let Some(delay) =
@@ -267,7 +276,8 @@ impl ManagedSettings {
         }
     }
 
-    /// Replaces the declaration `was` by the present one. What a standby needs in its present state stays.
+    /// Replaces the previously declared parameters `was` with the current declaration. Overrides
+    /// that a standby needs in its current state are kept.
     pub(crate) fn replace_declaration(&mut self, was: &Parameters, options: &PostgresOptions) {
         let now = options.declared.current().parameters;
         let is_override = |(key, value): &(&String, &String)| {
@@ -290,11 +300,11 @@ impl ManagedSettings {
             now.into_iter().filter(|(key, it)| was.get(key) != Some(it)).map(|it| it.0).collect();
     }
 
-    /// What every start needs, whatever the role.
+    /// Applies the settings that every start needs, regardless of the instance's role.
     pub(crate) fn apply_base_settings(&mut self, options: &PostgresOptions) {
         self.reset_to_declared(DEFAULT_ISOLATION, options);
         self.configure_archiving(options);
-        // An earlier release wrote such settings of a declaration into this file.
+        // Remove unsafe declared settings, which an earlier release wrote into this file.
         self.map.retain(|key, _| UnsafeSetting::overridden(key).is_none() || is_managed(key));
         let declared = options.declared.current().parameters;
         let all = declared.iter().chain(&options.settings);
@@ -324,7 +334,8 @@ impl ManagedSettings {
                 options.data_dir.join(crate::postgres::names::ACTIVE_HBA_FILE).display(),
             );
         }
-        // Earlier releases set it for all receivers, and cut slow subscribers off.
+        // Earlier releases overrode this for all WAL receivers, which disconnected slow
+        // subscribers.
         self.reset_to_declared("wal_sender_timeout", options);
         self.set("wal_level", if options.logical_wal { "logical" } else { "replica" });
         for key in ["max_wal_senders", "max_replication_slots"] {
@@ -338,12 +349,12 @@ impl ManagedSettings {
                 self.set("ssl_cert_file", files.cert.display());
                 self.set("ssl_key_file", files.key.display());
             }
-            // Whatever `postgresql.conf` says.
+            // Without Regent's TLS configuration, the values in `postgresql.conf` apply.
             None => ["ssl", "ssl_cert_file", "ssl_key_file"].into_iter().for_each(|key| {
                 self.map.remove(key);
             }),
         }
-        // Role changes look at what the server's processes do, and this setting shows it.
+        // Failovers and switchovers need to see what the server's processes are doing.
         self.set("track_activities", "on");
         match reserved_connections::connections_to_reserve(
             &options.data_dir,
@@ -359,7 +370,8 @@ impl ManagedSettings {
         }
     }
 
-    /// Sets the upstream. Replay waits for queries as long as the server's own settings allow.
+    /// Configures streaming from `upstream`. Replay waits for queries as long as the operator's
+    /// settings allow.
     pub(crate) fn set_upstream(&mut self, upstream: &Upstream, options: &PostgresOptions) {
         self.set(PRIMARY_CONNINFO, conninfo(upstream, options));
         self.set(
@@ -383,14 +395,16 @@ impl ManagedSettings {
         self.apply_streaming_settings(options);
     }
 
-    /// What a standby needs while it streams.
+    /// Applies the settings that a standby needs while it streams.
     fn apply_streaming_settings(&mut self, options: &PostgresOptions) {
         self.set(RECEIVER_TIMEOUT, "2s");
-        // O1: feedback would keep an outside primary from its vacuum.
+        // A standby must not affect an external primary, and feedback would hold back its vacuum.
+        // See the external source selection rule (O1).
         if options.shared.source.lock().is_some() {
             return;
         }
-        // A relay keeps WAL only while the stream lasts. The slot on the primary outlasts it.
+        // A cascading standby uses a temporary slot on its upstream, which retains WAL only while
+        // the stream lasts. Its slot on the primary is permanent.
         if self.get(PRIMARY_CONNINFO).contains(crate::orders::RELAYED_PREFIX) {
             self.set(TEMPORARY_SLOT, "on");
             self.map.remove("sync_replication_slots");
@@ -401,18 +415,20 @@ impl ManagedSettings {
             self.set("sync_replication_slots", "on");
         }
         if self.version >= STANDBY_LOGICAL_SLOTS_VERSION && self.get("wal_level") == "logical" {
-            // Otherwise the primary removes rows of its catalogue that a copied slot decodes with.
+            // Otherwise the primary could vacuum catalog rows that a copied logical slot still
+            // needs for decoding.
             self.set(HOT_STANDBY_FEEDBACK, "on");
         }
     }
 
-    /// No means to receive WAL, and nothing that replay waits for.
+    /// Removes every source of WAL, and sets all replay delays to zero.
     pub(crate) fn clear_upstream(&mut self, options: &PostgresOptions) {
         for key in [PRIMARY_CONNINFO, PRIMARY_SLOT_NAME, RESTORE_COMMAND] {
             self.set(key, "");
         }
         self.map.remove("sync_replication_slots");
-        // A primary may subscribe to other servers, and the timeout would count for these, too.
+        // Restore the declared values, because a primary may subscribe to other servers and the
+        // timeout would apply to those subscriptions too.
         for key in [RECEIVER_TIMEOUT, HOT_STANDBY_FEEDBACK] {
             self.reset_to_declared(key, options);
         }
@@ -421,22 +437,23 @@ impl ManagedSettings {
         }
     }
 
-    /// Whether standbys keep copies of logical slots: PostgreSQL does that itself from version 17 on, for
-    /// slots that were made with `failover`.
+    /// Returns true if standbys synchronize logical slots. PostgreSQL does that from version 17 on,
+    /// for slots created with `failover`.
     fn syncs_slots(&self) -> bool {
         self.version >= SLOT_SYNC_VERSION && self.get("wal_level") == "logical"
     }
 
-    /// Sets the standbys whose acknowledgements commits wait for. Logical subscribers wait for them, too:
-    /// otherwise they could have changes that a new primary does not have.
+    /// Sets the synchronous standbys. Logical subscribers wait for them too, because they could
+    /// otherwise receive changes that a new primary lacks.
     pub(crate) fn set_sync_standbys(&mut self, names: &SyncNames) {
         self.set(SYNC_NAMES_SETTING, names_text(names));
         self.set_synchronized_slots(names);
     }
 
-    /// Makes logical subscribers wait for a set. An empty list would let them pass every standby, so blocked
-    /// names keep the former list. Early releases of version 17 refuse the name of a slot that does not
-    /// exist.
+    /// Sets `synchronized_standby_slots`, so that logical subscribers wait for the synchronous
+    /// standbys. While commits are blocked the former list is kept, because an empty list would let
+    /// subscribers overtake every standby, and early releases of PostgreSQL 17 reject a nonexistent
+    /// slot name.
     pub(crate) fn set_synchronized_slots(&mut self, names: &SyncNames) {
         let members = match names {
             SyncNames::Any { members, .. } => members.as_slice(),
@@ -449,27 +466,28 @@ impl ManagedSettings {
         }
     }
 
-    /// The names of a standby: no stream releases a commit, and no slot of another primary is listed.
+    /// Configures synchronous replication for a standby: no stream can acknowledge a commit, and no
+    /// slot from another primary is listed.
     pub(crate) fn reset_sync_standbys(&mut self) {
         self.set_synchronized_slots(&SyncNames::Unprotected);
         self.set_sync_standbys(&SyncNames::Blocked);
     }
 
-    /// Writes the file, synced, and makes sure that nothing overrides it.
+    /// Writes and syncs the file, and ensures that no other file overrides it.
     pub(crate) fn store(&self) -> Result<(), DiskError> {
         durable::write_if_changed(&self.path(), &self.text()?, self.owner)?;
         self.enforce_precedence()
     }
 
-    /// As [`Self::store`], for a standby. The server may read the file before it is synced. Nothing
-    /// relies on the file until [`sync`]: after a power cut it may be the old one, or empty. The
-    /// directory comes up as a standby all the same.
+    /// Like [`Self::store`], but without syncing, for use on a standby. Until [`sync`] is called, a
+    /// power failure may leave the old file or an empty one. The server still starts as a standby
+    /// in either case.
     pub(crate) fn store_unsynced(&self) -> Result<(), DiskError> {
         durable::write_unsynced(&self.path(), &self.text()?, self.owner)?;
         self.enforce_precedence()
     }
 
-    /// As [`Self::store`], but until [`sync`] a power cut may leave the old file.
+    /// Like [`Self::store`], but until [`sync`] is called, a power failure may leave the old file.
     pub(crate) fn store_atomically(&self) -> Result<(), DiskError> {
         durable::write_atomic(&self.path(), &self.text()?, self.owner)?;
         self.enforce_precedence()
@@ -490,7 +508,8 @@ impl ManagedSettings {
 
     fn text(&self) -> Result<String, DiskError> {
         let mut text = HEADER.to_owned();
-        // A declared `include` comes first, so that its file overrides nothing of Regent's.
+        // Declared `ensure_included_last` directives come first, so that their files cannot
+        // override Regent's settings.
         let (includes, others): (Vec<_>, Vec<_>) =
             self.map.iter().partition(|(key, _)| key.starts_with("include"));
         for (key, value) in includes.into_iter().chain(others) {
@@ -507,7 +526,8 @@ impl ManagedSettings {
         Ok(text)
     }
 
-    /// Includes the file as the last line of `postgresql.conf`: the last one wins.
+    /// Makes the include of this file the last line of `postgresql.conf`, because the last value of
+    /// a setting wins.
     fn ensure_included_last(&self) -> Result<(), DiskError> {
         let path = self.data_dir.join("postgresql.conf");
         let text = durable::read(&path)?.unwrap_or_default();
@@ -519,7 +539,7 @@ impl ManagedSettings {
         durable::write(&path, &format!("{}\n\n{INCLUDE_LINE}\n", kept.join("\n")), self.owner)
     }
 
-    /// What becomes of a line of `ALTER SYSTEM`.
+    /// Decides what to do with a line of `postgresql.auto.conf`.
     fn auto_conf_action(&self, key: &str, value: &str) -> AutoConfAction {
         match self.requirement(key) {
             ManagedValueRequirement::Always(_)
@@ -540,8 +560,9 @@ impl ManagedSettings {
         Ok(durable::read(&self.data_dir.join(alter_system::AUTO_CONF_FILE))?.unwrap_or_default())
     }
 
-    /// Whether `ALTER SYSTEM` has overridden a value that Regent needs. What commits wait for is left out:
-    /// the agent reports such a change as tampering, and then corrects it.
+    /// Returns true if `ALTER SYSTEM` has overridden a value that Regent needs. The synchronous
+    /// replication settings are excluded, because the agent first reports such a change as
+    /// tampering and then corrects it.
     pub(crate) fn is_overridden(&self) -> Result<bool, DiskError> {
         let all = crate::postgres::config::conf_files::parse_settings([self.auto_conf()?.as_str()]);
         let mut others = all
@@ -569,12 +590,13 @@ impl ManagedSettings {
     }
 }
 
-/// Whether a setting is in the file for the server's role, whatever a declaration says.
+/// Returns true if Regent sets this key according to the instance's role, regardless of the
+/// declaration.
 fn is_managed(key: &str) -> bool {
     UnsafeSetting::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
 }
 
-/// What was stored soon is on disk from here on.
+/// Syncs the managed file to disk after an unsynced write.
 pub(crate) fn sync(data_dir: &Path) -> Result<(), DiskError> {
     durable::sync(&data_dir.join(REGENT_CONF_FILE))
 }

@@ -1,4 +1,5 @@
-//! `postgresql.conf` and the files beside it: what Regent sets, what the site sets, and reloads.
+//! Manages `postgresql.conf` and related files: the settings that Regent requires, the operator's
+//! settings, and reloads.
 
 pub(super) mod alter_system;
 pub(super) mod bypass;

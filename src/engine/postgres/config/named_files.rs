@@ -1,5 +1,6 @@
-//! The files of the host that a setting or an access rule names. A running server reads some of them only at
-//! a start or at a login, so a standby can lack one for months.
+//! Checks that the files referenced by settings and access rules exist on this host. PostgreSQL
+//! reads some of them only at a start or a login, so a standby could otherwise lack one unnoticed
+//! for months.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,12 +13,14 @@ use crate::postgres::auth::rule_files::{self, RuleFields};
 /// PostgreSQL reads these settings only with `ssl = on`.
 const TLS_FILE_SETTINGS: [&str; 4] =
     ["ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
-/// The shell finds a program without a path by itself, so only a whole path is checked.
+/// Settings that hold a shell command. Only programs given by an absolute path are checked, because
+/// the shell searches for the others.
 const COMMAND_SETTINGS: [&str; 3] = [ARCHIVE_COMMAND, "restore_command", "ssl_passphrase_command"];
 const ARCHIVE_COMMAND: &str = "archive_command";
 pub(crate) const KEYTAB_SETTING: &str = "krb_server_keyfile";
 
-/// Each supported version continues a line after a backslash.
+/// Parses access rules with the newest syntax, because every supported version continues a line
+/// after a backslash.
 fn parse(lines: &[String]) -> Vec<RuleFields> {
     rule_files::parse_rules(&lines.join("\n"), u32::MAX)
 }
@@ -26,14 +29,14 @@ fn has_method(rules: &[RuleFields], is_it: fn(&str) -> bool) -> bool {
     rules.iter().flat_map(rule_files::method).any(|it| is_it(it))
 }
 
-/// Whether a login by these rules needs the keytab.
+/// Returns true if a login under these access rules needs the Kerberos keytab.
 pub(crate) fn need_keytab(lines: &[String]) -> bool {
     let rules = parse(lines);
     has_method(&rules, |it| it == "gss") || rules.iter().any(|rule| rule[0] == "hostgssenc")
 }
 
-/// One sentence for each file that the server could not read. `asked` are the site's settings, and `lines`
-/// the access rules of clients.
+/// Returns a message for each referenced file that PostgreSQL could not use. `asked` holds the
+/// operator's settings, and `lines` the client access rules.
 pub(crate) fn missing_files(
     data_dir: &Path,
     (asked, has_tls): (&Parameters, bool),
@@ -91,7 +94,8 @@ pub(crate) fn missing_files(
     found
 }
 
-/// One sentence for each map that an access rule names, and that is neither in the host's file nor declared.
+/// Returns a message for each user name map that an access rule refers to, but that is neither in
+/// the host's `pg_ident.conf` nor declared.
 pub(crate) fn missing_maps(
     of_host: &[RuleFields],
     declared: &[String],

@@ -1,4 +1,4 @@
-//! What the site asks for, compared with `pg_settings`: each difference with its reason.
+//! Compares the operator's settings with `pg_settings`, and explains each value that is overridden.
 
 use std::time::Duration;
 
@@ -15,14 +15,16 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::options::PostgresOptions;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// A session's own values say nothing of the server's.
+/// Query for the settings in effect that come from a file or the command line. Session-level values
+/// are excluded, because they say nothing about the server.
 const EFFECTIVE_SETTINGS_SQL: &str =
     "SELECT lower(name) AS name, setting, coalesce(unit, '') AS unit,
   coalesce(sourcefile LIKE '%/postgresql.auto.conf', false) AS is_altered FROM pg_settings
   WHERE source IN ('configuration file', 'command line')
     AND (NOT pending_restart OR name = 'shared_preload_libraries')";
 
-/// A number with its unit, in bytes or microseconds. A bare number counts in `unit`.
+/// Parses a number with a unit into bytes or microseconds. A number without a unit is taken to be
+/// in `unit`.
 pub(crate) fn parse_quantity(text: &str, unit: &str) -> Option<f64> {
     let (number, own) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let factor = match own.trim() {
@@ -46,7 +48,8 @@ pub(crate) fn parse_quantity(text: &str, unit: &str) -> Option<f64> {
     Some(number.trim().parse::<f64>().ok()? * factor)
 }
 
-/// Whether a value of a file means the `setting` that `pg_settings` shows.
+/// Returns true if `value`, from a configuration file, is equivalent to `setting`, as `pg_settings`
+/// shows it.
 fn is_equivalent(value: &str, setting: &str, unit: &str) -> bool {
     let plain = |text: &str| match text.to_ascii_lowercase().replace(' ', "").as_str() {
         "true" | "yes" | "1" => "on".to_owned(),
@@ -59,10 +62,11 @@ fn is_equivalent(value: &str, setting: &str, unit: &str) -> bool {
 }
 
 impl Postgres {
-    /// Each setting that is in force otherwise than the site asks: its name, and a sentence with the reason.
+    /// Returns each setting whose effective value differs from the operator's, as its name and a
+    /// message with the reason.
     ///
     /// # Errors
-    /// When the server does not answer, or a file cannot be read.
+    /// When the server does not respond, or a file cannot be read.
     pub async fn overridden(&self) -> Result<Vec<(String, String)>, SqlError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let rows = self
@@ -83,13 +87,14 @@ impl Postgres {
         for row in rows.iter() {
             let (name, setting, unit): (&str, &str, &str) =
                 (get(row, "name")?, get(row, "setting")?, get(row, "unit")?);
-            // The libraries come from the command line, which hides the file that names them.
+            // The libraries are set on the command line, so `pg_settings` does not show which file
+            // they came from.
             let (setting, is_altered) = match libraries::without_regent_libraries(setting) {
                 Some(of_site) => (of_site, altered.get(name).is_some_and(|it| it == of_site)),
                 None => (setting, get(row, "is_altered")?),
             };
             let differs = |value: &&String| !is_equivalent(value, setting, unit);
-            // A command may hold a secret.
+            // Do not print a command's value, because it may contain a secret.
             let describe = |value: &str| match name.ends_with("_command") {
                 true => format!("the value of {name}"),
                 false => format!(
@@ -125,7 +130,8 @@ impl Postgres {
     }
 }
 
-/// Brings the files of a running server in line with what Regent needs now, and with what the site asks now.
+/// Updates a running server's configuration files to match Regent's current requirements and the
+/// operator's current settings, and reloads if anything changed.
 pub(crate) async fn reconcile_settings(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
@@ -138,7 +144,8 @@ pub(crate) async fn reconcile_settings(
         let has_changed = managed.refresh_operator_settings(options);
         Ok((has_changed || managed.is_overridden()?).then_some(managed))
     };
-    // The right to change the files is taken only when there is something to change.
+    // Check read-only first, so that write access to the files is taken only if something must
+    // change.
     if pg.run_file_io(plan).await?.is_none() {
         return Ok(());
     }

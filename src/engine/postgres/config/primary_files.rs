@@ -1,8 +1,9 @@
-//! The primary's configuration files and certificates, for a clone whose data comes from another source.
+//! Fetches the primary's configuration files and certificates for a clone whose data comes from a
+//! backup or a standby.
 //!
-//! A backup has the files from the time when it was taken, and a standby has those of its own host. A clone
-//! must not start with either, because they would take effect for the application after a role change. The
-//! primary's files replace them, and [`host_files::put_back`] then adds those that this host has kept.
+//! A backup has outdated files, and a standby has those of its own host. A clone must not start
+//! with either, because they would affect the application after a role change. The primary's files
+//! replace them, and [`host_files::restore_saved`] then adds the files that this host has saved.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -21,26 +22,30 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most directories below one subdirectory of the data directory that are searched for settings.
+/// Maximum number of nested directories that are searched for settings under one subdirectory of
+/// the data directory.
 const MAX_NESTED_DIRS: usize = 50;
 
-/// Whether a directory below a subdirectory may hold included settings. `PG_15_202209061` is a tablespace.
+/// Returns true if a nested directory may hold included settings. A name such as `PG_15_202209061`
+/// is a tablespace.
 fn may_hold_settings(name: &str) -> bool {
     !name.starts_with("PG_")
 }
 
-/// Deeper directories may hold anything, so only these files are replaced there.
+/// Returns true for `.conf` files. Only these are replaced in nested directories, which may hold
+/// anything.
 fn is_conf_file(name: &str) -> bool {
     Path::new(name).extension().is_some_and(|it| it == "conf")
 }
 
-/// The files that [`host_files`] would list on the primary, and the settings in deeper directories, by their
+/// The primary's [`host_files`] and the `.conf` files in its nested directories, keyed by their
 /// paths in the data directory.
 pub(crate) struct PrimaryFiles {
-    /// Each directory follows its parent.
+    /// The directories to create, each after its parent.
     dirs: Vec<PathBuf>,
     files: BTreeMap<PathBuf, Vec<u8>>,
-    /// Files and directories that the primary's server may not read, and therefore does not use.
+    /// Files and directories that PostgreSQL on the primary may not read, and therefore does not
+    /// use.
     unreadable: Vec<PathBuf>,
 }
 
@@ -57,7 +62,7 @@ impl RemoteDirEntry {
     }
 }
 
-/// An SQL expression for a path, which may contain any character.
+/// Returns a hex-encoded SQL expression for a path, which may contain any character.
 fn sql_text(path: &str) -> String {
     let hex = path.bytes().fold(String::new(), |mut hex, byte| {
         let _ = write!(hex, "{byte:02x}");
@@ -82,7 +87,7 @@ async fn list_remote_dir(link: &SqlSession, dir: &str) -> Result<Vec<RemoteDirEn
 }
 
 impl PrimaryFiles {
-    /// Reads the files through the primary's server.
+    /// Reads the files from the primary over SQL.
     pub async fn read(options: &PostgresOptions, primary: &SourceServer) -> Result<Self, SqlError> {
         let link = SqlSession::connect_remote(
             options,
@@ -102,7 +107,8 @@ impl PrimaryFiles {
         Ok(found)
     }
 
-    /// Adds the files in a subdirectory of the data directory, and the settings below it.
+    /// Adds the files in a subdirectory of the data directory, and the `.conf` files nested below
+    /// it.
     async fn add_tree(&mut self, link: &SqlSession, top: String) -> Result<(), SqlError> {
         let mut queue = VecDeque::from([top]);
         for count in 0..=MAX_NESTED_DIRS {
@@ -121,7 +127,7 @@ impl PrimaryFiles {
         Ok(())
     }
 
-    /// The settings that the clone in `dir` has in the primary's deeper directories.
+    /// Lists the `.conf` files that the clone in `dir` has in the primary's nested directories.
     fn nested_settings(&self, dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
         let mut found = Vec::new();
         for nested in self.dirs.iter().filter(|it| it.components().count() > 1) {
@@ -137,7 +143,7 @@ impl PrimaryFiles {
     }
 
     async fn add(&mut self, link: &SqlSession, path: &str, bytes: u64) -> Result<(), SqlError> {
-        // A named pipe also has the size 0, and reading it would block.
+        // Do not read empty files, because a named pipe also has size 0 and reading it would block.
         let content = if bytes == 0 {
             Some(Vec::new())
         } else {
@@ -152,8 +158,8 @@ impl PrimaryFiles {
         Ok(())
     }
 
-    /// `None` if the server may not read this path, such as a copy of a file that belongs to root. The clone
-    /// then keeps what its own source has there.
+    /// Turns a permission error into `None`, for example for a file that belongs to root. The clone
+    /// then keeps its own source's version of that path.
     fn if_readable<T>(
         &mut self,
         path: &str,
@@ -182,7 +188,8 @@ impl PrimaryFiles {
         dir: &Path,
         owner: FileOwner,
     ) -> Result<(), DiskError> {
-        // A link of this host leads out of the data directory, to files that a clone must not change.
+        // Skip paths that are symlinks on this host, because they lead out of the data directory to
+        // files that a clone must not change.
         let kept = options.state_dir.join(host_files::SAVED_FILES_DIR);
         let is_linked = |path: &Path| {
             let mut parts = path.ancestors().filter(|part| !part.as_os_str().is_empty());
@@ -198,7 +205,8 @@ impl PrimaryFiles {
             durable::make_dir(&dir.join(path), owner)?;
         }
         for (path, content) in self.files.iter().filter(|(path, _)| !is_linked(path)) {
-            // The server does not report permissions, so a script stays executable by its source's copy.
+            // The primary does not report file modes, so keep the existing file's mode, which
+            // leaves a script executable.
             let path = dir.join(path);
             let permissions = fs::metadata(&path).map(|it| it.permissions());
             durable::replace(&path, content, owner, regent_files::Flush::Content)?;

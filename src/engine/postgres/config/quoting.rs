@@ -1,11 +1,11 @@
-//! Quotes values for a configuration file and for a connection string.
+//! Quotes and escapes values for `postgresql.conf` and for libpq connection strings.
 
-/// A value as `postgresql.conf` wants it.
+/// Quotes a value for `postgresql.conf`.
 pub(crate) fn quote(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// A value as a connection string wants it.
+/// Quotes a value for a libpq connection string.
 pub(crate) fn conn_value(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
 }

@@ -1,21 +1,21 @@
-//! Making the server read its settings, and the proof that it has.
+//! Reloads PostgreSQL's settings, and proves that the reload has happened.
 //!
-//! **The proof needs no free connection and no login.** A process that the server makes for a new
-//! connection answers a knock before it looks for a place among `max_connections`, for a role
-//! or for a database. That it answers says *when* it was made:
+//! The proof needs neither a free connection nor a login. A newly forked backend replies to a
+//! connection probe before it checks `max_connections`, the role or the database, and its reply
+//! shows when it was forked:
 //!
-//! 1. The agent signals the postmaster (SIGHUP), and connects after the signal was sent.
-//! 2. The postmaster is one thread. It takes one connection of a socket at a time, in their order. So it
-//!    takes this one in a round of its loop that began after the signal had come, and each round deals with
-//!    signals first (13 to 15: their handler runs before `select` returns; from 16 on the loop looks at what
-//!    is pending before it accepts).
-//! 3. Dealing with the signal means: it reads its settings, signals each of its processes, reads the access
-//!    list. All that is over when the new process is forked, with the postmaster's settings in its memory.
+//! 1. The agent sends SIGHUP to the postmaster, and connects afterwards.
+//! 2. The postmaster is single-threaded and accepts connections in order. It therefore accepts this
+//!    one in a loop iteration that began after the signal arrived, and each iteration handles
+//!    signals first (in versions 13 to 15 the handler runs before `select` returns; from 16 on the
+//!    loop checks for pending signals before it accepts).
+//! 3. Handling the signal means reading the settings, signalling every child and reading
+//!    `pg_hba.conf`. All of that is finished before the new backend is forked.
 //!
-//! The answer does not say whether the settings were *valid*: a file with an error in it changes nothing.
-//! That is seen in a session that was open before. It reads the same files in the same way, when the
-//! signal reaches it. Both read the same bytes if the files have not changed from before the signal until
-//! after that session's reading; if they have, all is done again.
+//! The reply does not show whether the settings were valid, because a file with an error changes
+//! nothing. That is checked in an existing session, which reads the same files when the signal
+//! reaches it. Both have read the same content if the files did not change from before the signal
+//! until after that check. Otherwise the procedure is repeated.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -40,7 +40,8 @@ async fn config_file_stamps(pg: &Postgres) -> Result<ConfigFileStamps, ChangeErr
     Ok(pg.run_file_io(read_stamps).await?)
 }
 
-/// Tells the server to read its files, which are written.
+/// Signals the server to reload its configuration files, which must already be written. Returns the
+/// state of the files before the signal.
 pub(crate) async fn request_reload(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
@@ -50,7 +51,7 @@ pub(crate) async fn request_reload(
     Ok(ReloadedFiles(files))
 }
 
-/// Whether no file has changed since the server was told to read them.
+/// Returns true if no configuration file has changed since the reload was requested.
 pub(crate) async fn are_files_unchanged(
     pg: &Postgres,
     reloaded: &ReloadedFiles,
@@ -58,8 +59,8 @@ pub(crate) async fn are_files_unchanged(
     Ok(config_file_stamps(pg).await? == reloaded.0)
 }
 
-/// Returns once the postmaster has `value` for `setting`, and has told each of its processes to read the
-/// files, too.
+/// Waits until the postmaster has `value` for `setting`, and has signalled all its children to
+/// reload too.
 pub(crate) async fn wait_for_reload(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,

@@ -1,4 +1,5 @@
-//! What one session shows of a reload, and the files that a reload was sent for.
+//! Building blocks for confirming a reload: waiting for the postmaster to handle its signals,
+//! checking a setting in one session, and recording the state of the configuration files.
 
 use tokio::time::{Instant, timeout_at};
 
@@ -9,10 +10,10 @@ use crate::postgres::options::PostgresOptions;
 
 pub(crate) const CONFIRM_RELOAD_ACTION: &str = "confirm that PostgreSQL has reloaded its settings";
 
-/// Inode, size and time of change of each file with settings.
+/// The inode, size and modification time of each configuration file.
 pub(crate) type ConfigFileStamps = [Option<(u64, u64, i64, i64)>; 3];
 
-/// Returns when the postmaster has dealt with each signal that was sent before this call.
+/// Waits until the postmaster has handled every signal that was sent before this call.
 pub(crate) async fn wait_for_signal_handling(
     options: &PostgresOptions,
     by: Instant,
@@ -21,7 +22,7 @@ pub(crate) async fn wait_for_signal_handling(
     loop {
         match timeout_at(by, ping::check_responds(&address)).await {
             Ok(Ok(())) => return Ok(()),
-            // It could not fork, or ends.
+            // The postmaster could not fork or is shutting down, so try again.
             Ok(Err(_)) => wait_for_next_poll(by, CONFIRM_RELOAD_ACTION)
                 .await
                 .map_err(|_| SqlError::TimedOut(CONFIRM_RELOAD_ACTION))?,
@@ -30,15 +31,16 @@ pub(crate) async fn wait_for_signal_handling(
     }
 }
 
-/// Returns once the session has `value` for `setting`. That says nothing of the postmaster: a session that
-/// was signalled earlier reads the files with its next statement.
+/// Waits until the session has `value` for `setting`. This proves nothing about the postmaster,
+/// because a session that was signalled earlier reads the files at its next statement.
 pub(crate) async fn wait_for_setting(
     link: &SqlSession,
     setting: &'static str,
     value: &str,
     by: Instant,
 ) -> Result<(), SqlError> {
-    // Not by a function: a session that is new would have to look that up in its catalogs first.
+    // Use `SHOW` instead of a function, which a new session would first have to look up in the
+    // catalogs.
     let sql = format!("SHOW {setting}");
     while get::<String>(&link.row("read a setting", &sql, by).await?, setting)? != value {
         wait_for_next_poll(by, CONFIRM_RELOAD_ACTION)
@@ -48,5 +50,5 @@ pub(crate) async fn wait_for_setting(
     Ok(())
 }
 
-/// The files of a server that was told to read them.
+/// The state of the configuration files at the time when a reload was requested.
 pub(crate) struct ReloadedFiles(pub(crate) ConfigFileStamps);

@@ -1,4 +1,5 @@
-//! The settings that Regent overrides, each with its reason. Every other setting is the site's.
+//! Lists the settings that Regent overrides, each with the reason shown to operators. All other
+//! settings are left to the operator.
 
 use crate::postgres::names::ARCHIVE_COMMAND_MARKER;
 
@@ -10,7 +11,8 @@ const TLS_REASON: &str = "[postgres.tls] in the agent's config file sets it";
 const SENDERS_REASON: &str = "postgres.max_senders in the agent's config file sets it";
 const FAILOVER_SPEED_REASON: &str = "a fast failover or switchover needs Regent's value";
 
-/// Settings with which Regent steers replication. Other tools leave them behind, and none is worth a report.
+/// Settings through which Regent controls replication. Other tools often leave them behind, so
+/// overriding them is not reported.
 pub(crate) const ROLE_DEPENDENT_SETTINGS: [&str; 5] = [
     "primary_conninfo",
     "primary_slot_name",
@@ -19,7 +21,7 @@ pub(crate) const ROLE_DEPENDENT_SETTINGS: [&str; 5] = [
     "synchronized_standby_slots",
 ];
 
-/// Regent needs its own value of these for as long as it manages the server.
+/// Settings that Regent overrides for as long as it manages the server, each with the reason.
 const ALWAYS_REQUIRED: [(&str, &str); 22] = [
     ("fsync", DURABILITY_REASON),
     ("full_page_writes", DURABILITY_REASON),
@@ -52,7 +54,8 @@ const ALWAYS_REQUIRED: [(&str, &str); 22] = [
     ("wal_retrieve_retry_interval", FAILOVER_SPEED_REASON),
 ];
 
-/// Regent needs these values in some states of a standby. Only the first two last beyond a role change.
+/// Values that Regent needs only in certain states of a standby. Only the first two remain in
+/// effect beyond a role change.
 const TEMPORARILY_REQUIRED: [(&str, &str, Option<&str>); 6] = [
     ("hot_standby_feedback", "on", Some("logical slots synchronized to the standby need it")),
     ("wal_receiver_timeout", "2s", Some("a standby must notice a dead primary")),
@@ -62,18 +65,20 @@ const TEMPORARILY_REQUIRED: [(&str, &str, Option<&str>); 6] = [
     ("recovery_min_apply_delay", "0", None),
 ];
 
-/// Whether Regent needs a value that stands in its file.
+/// Whether Regent requires a value in its managed configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ManagedValueRequirement {
-    /// No: the value is the declaration's, or only a default.
+    /// The value is not required. It comes from the declaration, or is only a default.
     None,
-    /// Yes, for this reason.
+    /// The value is always required, for the given reason.
     Always(&'static str),
-    /// For now. Without a reason, it lasts only as long as a role change.
+    /// The value is required temporarily. Without a reason, it is required only during a role
+    /// change.
     ForNow(Option<&'static str>),
 }
 
-/// What Regent needs of `key`, which has `value` in a file with this `archive_command`.
+/// Returns whether Regent requires `value` for `key`, in a managed file that has the given
+/// `archive_command`.
 pub(crate) fn requirement_for(
     key: &str,
     value: &str,

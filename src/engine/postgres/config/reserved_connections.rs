@@ -1,7 +1,7 @@
-//! Connections that the server keeps for Regent's roles, from version 16 on.
+//! Reserves connection slots for Regent's roles, on PostgreSQL 16 and later.
 //!
-//! PostgreSQL refuses to start if it reserves as many connections as it has. That must never happen
-//! because of Regent. So connections are reserved only where the settings are known and leave room.
+//! PostgreSQL refuses to start if all its connections are reserved. So Regent reserves connections
+//! only if it knows the effective settings and enough connections remain.
 
 use std::path::Path;
 
@@ -10,17 +10,17 @@ use regent_core::spec::Parameters;
 use super::conf_files;
 use crate::postgres::pgdata::{durable, pg_control};
 
-/// The first version that can.
+/// The first PostgreSQL version with `reserved_connections`.
 pub(crate) const RESERVED_CONNECTIONS_VERSION: u32 = 16;
-/// The setting.
 pub(crate) const SETTING_NAME: &str = "reserved_connections";
-/// A new agent's sessions, one of a standby that returns, one of a rewind.
+/// Number of reserved connections. It covers a new agent's sessions, a returning standby and a
+/// rewind.
 const RESERVED_COUNT: u32 = 8;
-/// Fewer connections than this are too few to take some away.
+/// Connections are reserved only if more than this many are available to ordinary roles.
 const MIN_AVAILABLE_CONNECTIONS: u32 = 2 * RESERVED_COUNT;
 
-/// How many to reserve in this directory; `None`: whatever the site says, in its files or in what the
-/// service declares.
+/// Returns the number of connections to reserve for this data directory. `None` leaves the setting
+/// to the operator's files or the declaration.
 pub(crate) fn connections_to_reserve(data_dir: &Path, declared: &Parameters) -> Option<u32> {
     if pg_control::data_version(data_dir).ok()?? < RESERVED_CONNECTIONS_VERSION {
         return None;

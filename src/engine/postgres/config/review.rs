@@ -1,8 +1,9 @@
-//! Everything that PostgreSQL reads only at a start, a reload or a login, looked at before that.
+//! Reviews the configuration that PostgreSQL reads only at a start, a reload or a login, so that
+//! errors are reported before they cause an outage.
 //!
-//! Nothing here changes what runs: it reports. What can be judged by the server's own program is
-//! ([`trial_start`](crate::postgres::config::trial_start)); the rest are facts of this host: files, owners,
-//! addresses.
+//! The review does not change the running server. Settings are validated by PostgreSQL itself
+//! ([`trial_start`](crate::postgres::config::trial_start)), and the remaining checks concern this
+//! host's files, owners and addresses.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -27,16 +28,18 @@ use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 
-/// How often to look again at what no file tells: the time, addresses, files that others name.
+/// Interval after which the review is repeated even if no watched file has changed. Certificates
+/// expire, and addresses and referenced files can change.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(300);
-/// Replay lowers what the WAL demands, and changes none of those files.
+/// Shorter review interval while a setting is below the minimum that the WAL requires. Replay can
+/// lower that minimum without changing any watched file.
 const LOW_SETTINGS_REVIEW_INTERVAL: Duration = Duration::from_secs(15);
-/// A server on this host answers at once.
+/// Timeout for probing the local server, which should respond immediately.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Questions to the server that runs.
+/// Timeout for queries to the running server.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Files whose change is worth another look.
+/// Returns the files whose change triggers a new review.
 fn watched_files(options: &PostgresOptions) -> Vec<PathBuf> {
     let in_data = ["PG_VERSION", "postgresql.conf", "postgresql.auto.conf", "pg_ident.conf"];
     let mut files: Vec<_> = in_data.map(|name| options.data_dir.join(name)).into();
@@ -56,8 +59,8 @@ fn file_stamp(path: &Path) -> Option<(i64, i64, u64)> {
     Some((meta.ctime(), meta.ctime_nsec(), meta.ino()))
 }
 
-/// What is wrong with the configuration of a directory with data; without data nothing is wrong
-/// yet. What has not changed is not looked at again, unless `anew`.
+/// Returns the configuration problems of the data directory, or an empty review if it has no data
+/// yet. A recent result is reused if nothing has changed, unless `anew` is true.
 pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<ConfigReview, DiskError> {
     let mut last = pg.last_review.lock().await;
     let prints = pg.run_file_io(|options, _| {
@@ -65,7 +68,8 @@ pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<ConfigReview, Di
             .then(|| watched_files(options).iter().map(|it| file_stamp(it)).collect::<Vec<_>>()))
     });
     let Some(prints) = prints.await? else { return Ok(ConfigReview::default()) };
-    // A start listens at the last addresses of these names.
+    // Refresh the cached addresses of these host names, because a start listens on the last known
+    // addresses.
     for listen in pg.options.listen.iter().filter(|it| *it != "*") {
         regent_names::prefetch(&format!("{listen}:0"));
     }
@@ -87,7 +91,8 @@ pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<ConfigReview, Di
     hba_rules::resolve_effective_rules(&pg.options, pg.programs()).await;
     let found = run_full_review(pg).await?;
     let by = Instant::now() + QUERY_TIMEOUT;
-    // A directory whose server does not run may be of another system, which the nodes have refused.
+    // Save the files only while the server runs. Otherwise the directory may belong to a different
+    // cluster that the coordinators have rejected.
     if runs
         && !found.is_config_rejected
         && let Err(error) = pg.modify_files(|o, programs| host_files::save(o, programs.owner)).await
@@ -120,7 +125,8 @@ fn has_data(options: &PostgresOptions) -> bool {
     options.data_dir.join("PG_VERSION").is_file()
 }
 
-/// The whole review, now. It writes nothing that an agent relies on: it may be only a try.
+/// Runs the full review without caching. It writes nothing that an agent relies on, so it can be
+/// used for a dry run.
 pub(crate) async fn run_full_review(pg: &Postgres) -> Result<ConfigReview, DiskError> {
     let (options, programs) = (&*pg.options, pg.programs());
     let has_data = has_data(options);
@@ -163,7 +169,7 @@ pub(crate) async fn run_full_review(pg: &Postgres) -> Result<ConfigReview, DiskE
     check_certificates(&mut review, options, &verdict);
     if has_data {
         check_passfile(&mut review, options, programs);
-        // A file that cannot be read is among the faults already.
+        // An unreadable file has already been reported as a fault.
         review.ignored = pg
             .run_file_io(|options, _| bypass::ignored_setting_messages(options))
             .await
@@ -202,7 +208,8 @@ fn check_access_rules(
     review.access.extend(verdict.maps.iter().map(|why| format!("pg_ident.conf: {why}")));
 }
 
-/// Certificate and key as the server reads them, the authorities as its clients do, and the time.
+/// Checks that PostgreSQL accepts the certificate and key, that the CA file is usable, and that the
+/// certificate is currently valid.
 fn check_certificates(
     review: &mut ConfigReview,
     options: &PostgresOptions,
@@ -229,7 +236,8 @@ fn check_certificates(
     }
 }
 
-/// libpq ignores a passfile that others may read, and says so in the server's log alone.
+/// Checks the passfile's content, mode and owner. libpq ignores a passfile that others can read,
+/// and warns only in the server's log.
 fn check_passfile(review: &mut ConfigReview, options: &PostgresOptions, programs: &Programs) {
     let path = &options.passfile;
     let mut fault = |why: String| review.faults.push(format!("postgres.passfile: {why}"));
@@ -253,7 +261,8 @@ fn check_passfile(review: &mut ConfigReview, options: &PostgresOptions, programs
     }
 }
 
-/// A server writes its pid file before it listens. So without that file, a listener is another program.
+/// Reports another program that listens on the server's port. PostgreSQL writes its pid file before
+/// it listens, so without that file any listener is another program.
 async fn check_port(review: &mut ConfigReview, options: &PostgresOptions) {
     let is_down = || !options.data_dir.join("postmaster.pid").exists();
     if is_down()
@@ -264,8 +273,8 @@ async fn check_port(review: &mut ConfigReview, options: &PostgresOptions) {
     }
 }
 
-/// Finds listen addresses that do not work. The server starts without an address that this host
-/// does not have, and no client can reach the server there.
+/// Reports listen addresses that do not work. PostgreSQL starts even if this host lacks one of the
+/// addresses, but no client can reach it there.
 async fn check_listen_addresses(
     review: &mut ConfigReview,
     options: &PostgresOptions,
@@ -300,8 +309,8 @@ async fn check_listen_addresses(
     }
 }
 
-/// Whether the server runs, but does not listen there. The server may have stopped, so whether it
-/// runs is asked last.
+/// Returns true if the server is running but does not listen on `address`. Whether it is running is
+/// checked last, because it may just have stopped.
 async fn is_not_listening(address: &str, link: &SqlSession) -> bool {
     let answer = timeout(PROBE_TIMEOUT, ping::check_responds(address)).await;
     let refused = |error: &std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
@@ -309,7 +318,7 @@ async fn is_not_listening(address: &str, link: &SqlSession) -> bool {
         && link.row("run a test query", "SELECT 1", Instant::now() + PROBE_TIMEOUT).await.is_ok()
 }
 
-/// A server with a socket directory that it cannot use does not start.
+/// Checks that the socket directory exists, because the server would not start without it.
 fn check_socket_dir(review: &mut ConfigReview, options: &PostgresOptions) {
     let Some(dir) = &options.socket_dir else { return };
     if !dir.is_dir() {

@@ -1,14 +1,14 @@
-//! Settings that a standby needs to be at least as high as on its primary, and a configuration that
-//! a start can rely on.
+//! Raises the settings that a standby needs to be at least as high as on its primary, and keeps a
+//! fallback configuration for starts.
 //!
-//! The primary writes these settings into the WAL when they change. A standby copies them into its
-//! control file when it replays that WAL. If its own values are lower, it pauses its replay (below
-//! version 14 it shuts down), and cannot be started as a standby. So each start as a standby gets
-//! at least what the control file demands. The site's own values count where they are higher. A
-//! primary starts with its own values: an operator may have lowered them on purpose.
+//! The primary writes settings such as `max_connections` into the WAL when they change, and a
+//! standby copies them into its control file during replay. If the standby's own values are lower,
+//! it pauses replay (below version 14 it shuts down) and cannot be started as a standby. So a
+//! standby starts with the higher of its configured value and the control file's. A primary starts
+//! with its configured values, because an operator may have lowered them on purpose.
 //!
-//! If the server refuses its `postgresql.conf`, it cannot start at all. So the settings of a run
-//! that went well are kept, and a start falls back on them.
+//! PostgreSQL cannot start with an invalid `postgresql.conf`, so the settings of the last good run
+//! are saved as a fallback.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,8 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::Programs;
 
-/// Settings, and their names in the control file.
+/// The settings that have a minimum on a standby, each with its label in the output of
+/// `pg_controldata`.
 const SETTINGS: [(&str, &str); 5] = [
     ("max_connections", "max_connections setting"),
     ("max_worker_processes", "max_worker_processes setting"),
@@ -33,7 +34,8 @@ const SETTINGS: [(&str, &str); 5] = [
     ("max_prepared_transactions", "max_prepared_xacts setting"),
     ("max_locks_per_transaction", "max_locks_per_xact setting"),
 ];
-/// The settings of the last run, in one file that includes no others but the managed one.
+/// Name of the file that saves the settings of the last good run. It includes only Regent's managed
+/// configuration file.
 pub(crate) const LAST_GOOD_FILE: &str = "regent.last.conf";
 const HEADER: &str = "# The settings of the last run that went well, for a start when postgresql.conf \
     has a fault.\n# Written by Regent; changes are lost.\n";
@@ -46,8 +48,8 @@ const RAISED_VALUES_SQL: &str =
     "SELECT name, setting FROM pg_settings WHERE source = 'command line' AND name IN
   ('max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions',
   'max_locks_per_transaction')";
-/// The managed file's settings are left out: the kept file includes that file as it is by then. The
-/// libraries in force are kept wherever they were named.
+/// Selects the settings to save as a fallback. Those of `regent.conf` are omitted, because the
+/// fallback file includes that file. `shared_preload_libraries` is saved wherever it was set.
 const CONFIGURED_VALUES_SQL: &str =
     "SELECT name, setting FROM pg_settings WHERE source = 'configuration file'
   AND sourcefile NOT LIKE '%/regent.conf' OR name = 'shared_preload_libraries' ORDER BY name";
@@ -59,13 +61,14 @@ pub(crate) fn has_standby_minimum(setting: &str) -> bool {
 
 type SettingValues = [u64; SETTINGS.len()];
 
-/// What the WAL here demands of a standby.
+/// Reads from the control file the minimum values that the replayed WAL requires of a standby.
 async fn required_values(dir: &Path, programs: &Programs) -> Result<SettingValues, DiskError> {
     let fields = pg_control::fields(dir, programs).await?;
     Ok(SETTINGS.map(|(_, field)| fields.get(field).and_then(|it| it.parse().ok()).unwrap_or(0)))
 }
 
-/// The values that a start would have. The inner error is the server's, about its configuration.
+/// Returns the values that a start would use. The inner error is PostgreSQL's message about an
+/// invalid configuration.
 async fn configured_values(
     dir: &Path,
     programs: &Programs,
@@ -106,10 +109,11 @@ fn last_good_path(options: &PostgresOptions) -> PathBuf {
     options.data_dir.join(LAST_GOOD_FILE)
 }
 
-/// Adds to a start what its configuration lacks.
+/// Adds to the start command the fallback configuration if needed, the libraries to preload, and
+/// any standby minimums that the configuration does not meet.
 ///
 /// # Errors
-/// When a program cannot be run. The unchanged command may work all the same.
+/// Fails if a PostgreSQL program cannot be run. The unchanged command may still work.
 pub(crate) async fn adjust_start_command(
     options: &PostgresOptions,
     programs: &Programs,
@@ -134,7 +138,8 @@ pub(crate) async fn adjust_start_command(
         has = Ok(values);
         preloaded = of_site(Some(&last)).await?;
     }
-    // On the command line, because `ALTER SYSTEM` overrides each file.
+    // The list is passed on the command line, because `ALTER SYSTEM` overrides every configuration
+    // file.
     if let Ok(Some(why)) = libraries::startup_load_error(options, programs).await
         && let Some(text) = durable::read(&last)?
         && let Some(list) =
@@ -146,7 +151,8 @@ pub(crate) async fn adjust_start_command(
             "a library that PostgreSQL is configured to preload is missing; starting PostgreSQL \
              with the list of libraries from its last run"
         );
-        // Without Regent's libraries, so that the missing one does not count as waiting for a restart.
+        // Regent's own libraries are omitted, so that the missing library does not count as a
+        // pending restart.
         add_setting_argument(command, libraries::STARTUP_LIBRARIES_SETTING, list);
     } else if let Ok(list) = preloaded {
         add_setting_argument(
@@ -185,7 +191,8 @@ fn values_from_rows(
     Ok(values)
 }
 
-/// The settings of the running server that are lower than its WAL demands.
+/// Returns the settings of the server behind `link` that are lower than the local control file
+/// requires.
 pub(crate) async fn too_low_settings(
     options: &PostgresOptions,
     programs: &Programs,
@@ -197,7 +204,7 @@ pub(crate) async fn too_low_settings(
     Ok(settings_below_minimum(values_from_rows(&rows, u64::MAX)?, needs))
 }
 
-/// Whether the WAL that is replayed here demands more than `primary` runs with by now.
+/// True if the locally replayed WAL requires higher values than `primary` now runs with.
 pub(crate) async fn are_minimums_outdated(
     options: &PostgresOptions,
     programs: &Programs,
@@ -207,8 +214,9 @@ pub(crate) async fn are_minimums_outdated(
     too_low_settings(options, programs, primary, by).await.is_ok_and(|lowered| !lowered.is_empty())
 }
 
-/// The settings of the configuration that are too low, or why the server refuses the configuration.
-/// On a standby the WAL says what is needed. On a primary it is what the last start had to raise.
+/// Returns the configured settings that are too low, or PostgreSQL's reason for rejecting the
+/// configuration. On a standby the minimums come from the control file. On a primary they are the
+/// values that the last start had to raise.
 pub(crate) async fn check_configured_values(
     options: &PostgresOptions,
     programs: &Programs,
@@ -229,7 +237,8 @@ pub(crate) async fn check_configured_values(
     Ok(Ok(settings_below_minimum(has, raised)))
 }
 
-/// Keeps the settings of a run whose configuration is in order.
+/// Saves the running server's settings as the fallback. Call it only when the configuration is
+/// valid.
 pub(crate) async fn save_last_good(
     options: &PostgresOptions,
     programs: &Programs,
@@ -255,7 +264,7 @@ pub(crate) async fn save_last_good(
         .await?)
 }
 
-/// Forgets the settings of another host, which came with its files.
+/// Removes the fallback settings that were copied from another host with its data.
 pub(crate) fn remove_last_good(data_dir: &Path) -> Result<(), DiskError> {
     durable::remove(&data_dir.join(LAST_GOOD_FILE))
 }

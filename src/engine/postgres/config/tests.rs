@@ -1,4 +1,6 @@
-//! A declared parameter is in force or refused: the core's lists against what a start really writes.
+//! Tests that every declared PostgreSQL parameter either takes effect or is refused. The test
+//! compares the parameter lists in `regent-core` with the settings that a server start actually
+//! writes.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;

@@ -1,9 +1,10 @@
-//! The server's own judgement of access rules and certificates, without a server that runs.
+//! Validates `pg_hba.conf` rules, TLS certificates and parameters by briefly starting PostgreSQL in
+//! a temporary directory.
 //!
-//! A parser of our own would refuse what the next version allows. So the program that will read the
-//! rules reads them now, in a directory that holds nothing but a control file: it loads certificates,
-//! rules and maps, and ends because there is no WAL. It listens nowhere but on a socket inside that
-//! directory, and never touches the data. It takes some 30 ms.
+//! A parser of our own would reject syntax that the next version allows. The directory holds only a
+//! control file, so PostgreSQL loads the certificates, rules and user name maps, and then exits
+//! because there is no WAL. It listens only on a socket inside that directory and never touches the
+//! real data. A trial takes about 30 ms.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -22,9 +23,9 @@ use crate::postgres::pgdata::durable::FileOwner;
 use crate::postgres::programs::Programs;
 use crate::postgres::task::run_blocking;
 
-/// The server ends by itself within milliseconds.
+/// Time limit for a trial. PostgreSQL normally exits within milliseconds.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A directory without data needs a cluster of its own first.
+/// Time limit for `initdb`, which a trial needs when the instance has no data yet.
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 /// The directories that a server needs before it reads the rules. `pg_wal` is left out, so the
 /// server ends after that.
@@ -46,15 +47,16 @@ const REQUIRED_DIRS: [&str; 16] = [
     "pg_twophase",
     "pg_xact",
 ];
-/// The longest directory in which a socket can be made: 107 bytes less its name.
+/// Maximum length of a socket's directory: the limit of 107 bytes for a socket path, minus the
+/// socket's name.
 const MAX_DIR_BYTES: usize = 80;
 
-/// The server needs no more to judge its rules.
+/// Minimal process limits, which suffice for loading the rules.
 const MINIMAL_LIMITS: [(&str, &str); 3] =
     [("max_connections", "5"), ("max_worker_processes", "0"), ("max_wal_senders", "0")];
-/// The instance itself may run, and has the memory that a second server would need.
+/// Minimal memory settings, because the real instance may be running and using the host's memory.
 const MINIMAL_MEMORY: [(&str, &str); 2] = [("shared_buffers", "16"), ("huge_pages", "off")];
-/// Its log goes to the standard error, in English.
+/// Settings that disable TCP and send the log to standard error, in English.
 const LOG_SETTINGS: [(&str, &str); 6] = [
     ("listen_addresses", ""),
     ("logging_collector", "off"),
@@ -64,7 +66,7 @@ const LOG_SETTINGS: [(&str, &str); 6] = [
     ("lc_messages", "C"),
 ];
 
-/// One line of the server's log, with the lines that belong to it.
+/// One message in PostgreSQL's log, with its `HINT` and `CONTEXT` lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogMessage {
     pub level: String,
@@ -82,21 +84,20 @@ impl LogMessage {
     }
 }
 
-/// What the server says of rules, maps and certificates.
+/// The problems that a trial start found in the `pg_hba.conf` rules, user name maps and TLS files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TrialFindings {
-    /// Lines of the rules with which it would not start, and why. Line 0: the server does not say
-    /// which.
+    /// Rules that would prevent a start, as line number and reason. The number is 0 if PostgreSQL
+    /// does not report a line.
     pub rejected_rules: Vec<(usize, String)>,
-    /// Lines that it takes and never applies.
+    /// Rules that PostgreSQL accepts but that can never match, as line number and reason.
     pub unmatchable_rules: Vec<(usize, String)>,
-    /// Why it does not take the maps of user names.
+    /// Errors in the user name maps (`pg_ident.conf`).
     pub map_errors: Vec<String>,
-    /// Why it does not take certificate or key.
+    /// PostgreSQL's reason for rejecting the TLS certificate or key, if it did.
     pub tls_error: Option<String>,
 }
 
-/// The lines of a log.
 pub(crate) fn parse_log(log: &str) -> Vec<LogMessage> {
     let mut found: Vec<LogMessage> = Vec::new();
     for line in log.lines() {
@@ -116,7 +117,7 @@ pub(crate) fn parse_log(log: &str) -> Vec<LogMessage> {
     found
 }
 
-/// Removes the file or the directory, whatever became of the check.
+/// A temporary file or directory that is removed on drop.
 struct TempPath(PathBuf);
 
 impl Drop for TempPath {
@@ -141,8 +142,8 @@ fn make_dir(path: &Path, owner: FileOwner) -> Result<(), DiskError> {
     set_owner(path, owner)
 }
 
-/// Makes a new file. If another process has put a file or a link there, this fails: it follows no
-/// link and writes to no file that exists.
+/// Creates a new file. Fails if another process has put a file or a symbolic link there, so it
+/// never follows a link or overwrites a file.
 fn create_file(path: &Path, text: &[u8], owner: FileOwner) -> Result<(), DiskError> {
     let make = || {
         let mut file =
@@ -155,8 +156,8 @@ fn create_file(path: &Path, text: &[u8], owner: FileOwner) -> Result<(), DiskErr
     make().map_err(io_error("write", path))
 }
 
-/// Makes a directory in which the server gets as far as its rules. It has a copy of the data's
-/// control file.
+/// Creates a directory with a copy of the control file, in which PostgreSQL gets far enough to load
+/// its rules. The flag is false if there was no control file to copy.
 fn create_trial_dir(data_dir: &Path, programs: &Programs) -> Result<(TempPath, bool), DiskError> {
     let temp = std::env::temp_dir();
     let temp = if temp.as_os_str().len() > MAX_DIR_BYTES - 30 { "/tmp".into() } else { temp };
@@ -176,7 +177,8 @@ fn create_trial_dir(data_dir: &Path, programs: &Programs) -> Result<(TempPath, b
     Ok((scratch, true))
 }
 
-/// The same without data: a whole cluster, which takes a second.
+/// Runs `initdb` in the trial directory, for an instance that has no data yet. This takes about a
+/// second.
 async fn init_trial_cluster(dir: &Path, programs: &Programs) -> Result<(), DiskError> {
     let args = ["-N", "-A", "reject", "--locale=C", "-D"].map(OsStr::new);
     let args = [&args[..], &[dir.as_os_str()]].concat();
@@ -187,7 +189,8 @@ async fn init_trial_cluster(dir: &Path, programs: &Programs) -> Result<(), DiskE
     fs::remove_dir_all(dir.join("pg_wal")).map_err(io_error("remove", dir))
 }
 
-/// Where the rules have to lie: files that they name are looked for beside them.
+/// Chooses the path of the trial's rules file. Rules that refer to other files go into the data
+/// directory, because PostgreSQL looks for those files next to the rules.
 fn rules_path(
     options: &PostgresOptions,
     scratch: &Path,
@@ -202,11 +205,11 @@ fn rules_path(
     (scratch.join("rules"), None)
 }
 
-/// Has the server read these rules, `own_maps` or else the maps of the data directory, and certificate and
-/// key.
+/// Has PostgreSQL load `rules`, the TLS certificate and key, and `own_maps` (or else the data
+/// directory's user name maps).
 ///
 /// # Errors
-/// When it could not be asked, or said nothing of them.
+/// Fails if the trial cannot be run, or if its log does not show whether the rules are valid.
 pub(crate) async fn validate_access_rules(
     options: &PostgresOptions,
     programs: &Programs,
@@ -251,11 +254,11 @@ pub(crate) async fn validate_access_rules(
     Ok(TrialFindings { tls_error, ..judgement })
 }
 
-/// Whether the server starts with these parameters, or why not. Without data, its program only says
-/// whether it knows them and takes each value.
+/// Checks whether PostgreSQL starts with these parameters. The inner error is the reason why not.
+/// If the instance has no data, only the names and the individual values are checked.
 ///
 /// # Errors
-/// When it could not be asked.
+/// Fails if the trial cannot be run.
 pub(crate) async fn validate_parameters(
     options: &PostgresOptions,
     programs: &Programs,
@@ -264,11 +267,13 @@ pub(crate) async fn validate_parameters(
     try_parameters(options, programs, parameters, &MINIMAL_MEMORY).await
 }
 
-/// Why the server would not get its memory, if its files ask for other memory than the running server has.
-/// `running` has the values of [`MEMORY`], in that order. The running server keeps its own meanwhile.
+/// Returns the reason why PostgreSQL could not allocate its shared memory, if the configured memory
+/// settings differ from those in use. `running` holds the running server's values of
+/// `shared_buffers` and `huge_pages`, in that order. That server keeps its own memory during the
+/// trial.
 ///
 /// # Errors
-/// When it could not be asked.
+/// Fails if the trial cannot be run.
 pub(crate) async fn memory_allocation_error(
     options: &PostgresOptions,
     programs: &Programs,
@@ -276,7 +281,7 @@ pub(crate) async fn memory_allocation_error(
 ) -> Result<Option<String>, DiskError> {
     let (mut asked, mut differs) = (Parameters::new(), false);
     for ((key, _), now) in MINIMAL_MEMORY.into_iter().zip(running) {
-        // A start passes over a configuration that is invalid.
+        // An invalid configuration does not matter here, because a real start would not use it.
         let Ok(then) = configured_value(programs, &options.data_dir, None, key).await? else {
             return Ok(None);
         };
@@ -295,8 +300,9 @@ async fn try_parameters(
     let (data_dir, known) = (options.data_dir.clone(), programs.clone());
     let (scratch, is_laid) = run_blocking(move || create_trial_dir(&data_dir, &known)).await?;
     let dir = &scratch.0;
-    // Each user of the host can read arguments, and a value may hold a secret. In a file, `include` would be
-    // a directive: as an argument it is refused.
+    // The values go into a file, because they may hold secrets and every user of the host can read
+    // arguments. `include` keys are passed as arguments, where PostgreSQL rejects them. In a file
+    // they would include other files.
     let (directives, values): (Vec<_>, Vec<_>) =
         parameters.iter().partition(|(key, _)| key.starts_with("include"));
     let text: String =
@@ -329,9 +335,10 @@ async fn try_parameters(
         ended.stderr
     };
     let all = parse_log(&said);
-    // It says before its log begins which settings do not fit together.
+    // PostgreSQL reports conflicting settings before logging starts, so that message has no log
+    // level.
     let plain = || said.lines().last().unwrap_or_default().trim_start_matches("postgres: ");
-    // For a fault in the file, the line before the fatal one has the cause.
+    // For an error in the file, the message before the `FATAL` one gives the cause.
     let fatal = all.iter().position(|line| line.level == "FATAL");
     let cause =
         |at: usize| if all[at].text.contains("declared.conf") { at.saturating_sub(1) } else { at };
@@ -339,12 +346,12 @@ async fn try_parameters(
     Ok(Err(why.split(" in file \"").next().unwrap_or_default().to_owned()))
 }
 
-/// The server had read everything, and found no WAL.
+/// True if the message shows that PostgreSQL loaded its whole configuration and then found no WAL.
 fn shows_config_loaded(line: &LogMessage) -> bool {
     line.text.contains("pg_wal") || line.text.contains("database system was")
 }
 
-/// The arguments of a server in `dir` with these settings.
+/// Builds the command line for a server in `dir` with these settings.
 fn server_args(dir: &Path, settings: &[(&str, OsString)]) -> Vec<OsString> {
     let mut args: Vec<OsString> = vec!["-D".into(), dir.into()];
     for (key, value) in settings {
@@ -359,7 +366,7 @@ fn as_os_strs(words: &[OsString]) -> Vec<&OsStr> {
     words.iter().map(OsString::as_os_str).collect()
 }
 
-/// What ended the server before it read its rules.
+/// Returns the first `FATAL` message of the log, or else its last line.
 fn first_fatal_message(log: &str) -> String {
     let fatal = parse_log(log).into_iter().find(|line| line.level == "FATAL");
     fatal.map_or_else(|| log.lines().last().unwrap_or_default().to_owned(), |line| line.text)
@@ -396,11 +403,13 @@ async fn run(
         .stderr)
 }
 
-/// What a log says; none when the server ended before it had read its rules.
+/// Extracts the findings from a trial's log. Returns `None` if the server exited before it read its
+/// rules.
 fn parse_findings(log: &str, rules: &Path, maps: &Path) -> Option<TrialFindings> {
     let all = parse_log(log);
     let (rules, maps) = (rules.display().to_string(), maps.display().to_string());
-    // It does not load certificates in the same words.
+    // A failure to load a certificate also begins with "could not load", so the file name is
+    // compared.
     let is_refused = |line: &LogMessage| {
         let what = line.text.strip_prefix("could not load ").filter(|_| line.level == "FATAL");
         what.is_some_and(|what| what == "pg_hba.conf" || what == rules)
@@ -418,14 +427,15 @@ fn parse_findings(log: &str, rules: &Path, maps: &Path) -> Option<TrialFindings>
             judgement.map_errors.push(format!("{at}{said}"));
         } else if line.context.contains(&rules) {
             let number = number.unwrap_or(0);
-            // It goes on without such a line, and says so in the same way.
+            // PostgreSQL skips a rule that cannot match, but logs it in the same form as an error.
             let idle = line.text.contains("record cannot match");
             if idle { &mut judgement.unmatchable_rules } else { &mut judgement.rejected_rules }
                 .push((number, said));
         } else if line.text.contains("authentication file") {
             judgement.rejected_rules.push((0, said));
         } else if !refused && line.text.starts_with("invalid regular expression") {
-            // Below version 16 it does not say where. The rules are in order, so it is a map's.
+            // Below version 16 this message has no location. The rules were accepted, so the error
+            // is in a user name map.
             judgement.map_errors.push(said);
         }
     }
@@ -435,16 +445,16 @@ fn parse_findings(log: &str, rules: &Path, maps: &Path) -> Option<TrialFindings>
     Some(judgement)
 }
 
-/// `line 3 of configuration file "..."`
+/// Extracts the line number from a context such as `line 3 of configuration file "..."`.
 fn line_number(context: &str) -> Option<usize> {
     context.strip_prefix("line ")?.split(' ').next()?.parse().ok()
 }
 
-/// Whether the server takes `postgresql.conf` with all that it includes, and what `key` is by it.
-/// `config`: another file in its place.
+/// Returns the value of `key` according to `postgresql.conf` and its includes, or according to
+/// `config` if given. The inner error is PostgreSQL's reason for rejecting the configuration.
 ///
 /// # Errors
-/// When the program cannot be run.
+/// Fails if `postgres` cannot be run.
 pub(crate) async fn configured_value(
     programs: &Programs,
     data_dir: &Path,

@@ -1,4 +1,5 @@
-//! Sessions that a command opens with an operator's connection string, as an ordinary client.
+//! Sessions that a CLI command opens as an ordinary client, with a connection string from the
+//! operator.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,39 +11,40 @@ use tokio_postgres::{Client, Config, NoTls};
 use crate::error::{DiskError, SqlError};
 use crate::postgres::auth::ssl::VerifyingConnector;
 
-/// A host that is gone answers nothing. The next one of a list is tried after this long.
+/// Default time after which the next host in the list is tried, because a dead host never answers.
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a command cannot log in so.
+/// The reason why a connection string or its TLS settings are unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum LoginError {
     /// The connection string is malformed.
     #[error(transparent)]
     Dsn(tokio_postgres::Error),
-    /// The authorities cannot be read.
+    /// The CA certificates cannot be read.
     #[error(transparent)]
     Authorities(DiskError),
-    /// TLS is required, and no authority is named.
+    /// TLS is required, but no CA certificate was given.
     #[error("sslmode=require needs the CA certificate that signed the servers' certificates")]
     NoAuthority,
 }
 
-/// How a command logs in.
+/// The connection parameters and TLS settings with which a CLI command logs in.
 #[derive(Clone)]
 pub struct DsnLogin {
     config: Config,
     tls: Option<VerifyingConnector>,
 }
 
-/// Carries the messages of a session, and closes it when it is dropped.
+/// The task that drives a session's connection. Dropping it closes the session.
 pub(crate) type ConnectionTask = JoinSet<Result<(), tokio_postgres::Error>>;
 
 impl DsnLogin {
-    /// Reads a connection string. `variable` fills in what it leaves out, by libpq's names. With `ca` each
-    /// server must prove its name.
+    /// Parses a connection string. `variable` looks up libpq's environment variables for a missing
+    /// user, password or database. With `ca`, each server's certificate and host name are verified.
     ///
     /// # Errors
-    /// [`LoginError`].
+    /// Fails if the string is malformed, or if the CA certificate is unreadable or required but
+    /// missing.
     pub fn new(
         dsn: &str,
         ca: Option<&Path>,
@@ -73,25 +75,25 @@ impl DsnLogin {
         Ok(Self { config, tls })
     }
 
-    /// Whether the string says where to connect to.
+    /// True if the connection string specifies a host name or address.
     pub fn has_hosts(&self) -> bool {
         !self.config.get_hosts().is_empty() || !self.config.get_hostaddrs().is_empty()
     }
 
-    /// The same login for a command that only reads, so a standby will do.
+    /// Adapts the login for a read-only command, so that a standby is accepted too.
     pub(crate) fn for_reading(mut self, application: &str) -> Self {
         self.config.application_name(application).target_session_attrs(TargetSessionAttrs::Any);
         self
     }
 
-    /// The same login for one database of a primary.
+    /// Adapts the login to connect to `database` on a primary.
     pub(crate) fn for_database(mut self, application: &str, database: &str) -> Self {
         let config = self.config.application_name(application).dbname(database);
         config.target_session_attrs(TargetSessionAttrs::ReadWrite);
         self
     }
 
-    /// Connects to `address` (`host:port`), or else where the string says.
+    /// Connects to `address` (`host:port`), or else to the hosts in the connection string.
     pub(crate) async fn connect(
         &self,
         address: &str,

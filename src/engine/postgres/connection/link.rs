@@ -1,8 +1,9 @@
-//! Sessions with the server: one that stays open for facts, new ones for proofs.
+//! The agent's SQL session with a local or remote PostgreSQL server.
 //!
-//! A commit whose wait was cancelled succeeds with a warning, so a session is watched for that one.
-//! It depends on no default that a site may have changed for the server, the database or the role:
-//! what its answers rest on it sets itself, before its first statement ([`SETTINGS`]).
+//! A commit whose wait for synchronous standbys was cancelled still succeeds, with only a warning,
+//! so each session records that warning. A session also sets every parameter that its results
+//! depend on when it connects, because an installation may have changed the defaults of the server,
+//! the database or the role.
 
 use std::future::poll_fn;
 use std::path::Path;
@@ -27,36 +28,37 @@ use crate::postgres::names::{AGENT_ROLE, NONEXISTENT_ROLE, REWIND_ROLE};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
 
-/// Nothing that Regent asks takes longer; a server that hangs must not keep sessions busy.
+/// Statement timeout for queries, so that a hanging server does not keep sessions busy.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most time that the end of a session with another instance takes.
+/// Time allowed for closing a session with another instance gracefully.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After so long without a packet, the kernel asks whether another host is still there.
+/// Idle time after which the kernel sends TCP keepalives to another host.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
-/// What every session sets for itself. The server takes these from the connection before those of role
-/// and database. Only settings that each of the versions 13 to 18 knows, and that a role without
-/// privileges may change: another one here would refuse the login.
+/// Parameters that every session sets when it connects, which override those of the role and the
+/// database. Each must exist in versions 13 to 18 and be changeable without privileges. Otherwise
+/// the login would fail.
 const SESSION_SETTINGS: [(&str, &str); 20] = [
-    // Names mean the server's own, warnings are heard, and errors do not end the session.
+    // Names resolve to the system catalog, warnings reach the client, and errors do not end the
+    // session.
     ("search_path", "pg_catalog"),
     ("role", "none"),
     ("client_min_messages", "warning"),
     ("exit_on_error", "off"),
     ("row_security", "on"),
-    // A hot standby refuses each statement of a serializable transaction.
+    // A hot standby rejects every statement of a serializable transaction.
     ("default_transaction_isolation", "read committed"),
     ("default_transaction_read_only", "off"),
     ("default_transaction_deferrable", "off"),
-    // Texts read as they are written here.
+    // Literals and output use the formats that this code expects.
     ("standard_conforming_strings", "on"),
     ("bytea_output", "hex"),
     ("DateStyle", "ISO"),
     ("IntervalStyle", "postgres"),
     ("TimeZone", "UTC"),
     ("extra_float_digits", "1"),
-    // Nothing ends the session but its owner, and nothing makes its small questions slow.
+    // No timeout ends the session, and no feature slows down its small queries.
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -64,7 +66,8 @@ const SESSION_SETTINGS: [(&str, &str); 20] = [
     ("jit", "off"),
     ("max_parallel_workers_per_gather", "0"),
 ];
-/// Of later versions, with the first that knows them.
+/// Session parameters that only newer versions have, each with the first major version that
+/// supports it.
 const VERSIONED_SETTINGS: [(u32, &str, &str); 2] =
     [(14, "idle_session_timeout", "0"), (17, "transaction_timeout", "0")];
 
@@ -75,8 +78,8 @@ pub(crate) fn assignments(version: u32) -> impl Iterator<Item = String> {
     all.map(|(key, value)| format!("{key}={value}"))
 }
 
-/// The settings as a connection names them, for a server of this version. A setting that a caller appends
-/// overrides the one here.
+/// Returns the session parameters for this major version as `-c key=value` connection options. An
+/// option that the caller appends overrides these.
 pub(crate) fn session_options(version: u32) -> String {
     assignments(version).map(|it| format!("-c {} ", it.replace(' ', r"\ "))).collect()
 }
@@ -84,13 +87,14 @@ pub(crate) fn session_options(version: u32) -> String {
 /// A warning: SQLSTATE and text.
 pub(crate) type Warning = (String, String);
 
-/// One open session.
+/// One open SQL session with a PostgreSQL server.
 pub(crate) struct SqlSession {
     client: Client,
     warnings: Arc<Mutex<Vec<Warning>>>,
     repeated: PreparedQueries,
     driver: AbortHandle,
-    /// It says goodbye: PostgreSQL 18 logs an error for each TLS session that just ends.
+    /// True if the session is closed gracefully on drop. PostgreSQL 18 logs an error for each TLS
+    /// session that ends abruptly.
     closes_gracefully: bool,
 }
 
@@ -108,14 +112,15 @@ impl Drop for SqlSession {
     }
 }
 
-/// How a session is to be set up.
+/// The purpose of a session, which determines its statement timeout and read-only default.
 #[derive(Clone, Copy)]
 pub(crate) enum SessionPurpose {
-    /// Questions, which end in two seconds.
+    /// Queries, with a statement timeout of two seconds.
     Facts,
     /// Commits and checkpoints, which wait as long as the caller does.
     Commits,
-    /// As questions; and whether it may write is left to what sessions of clients have by default.
+    /// A login test. It has the timeout of queries, but inherits `default_transaction_read_only` as
+    /// a client would.
     Login,
 }
 
@@ -150,11 +155,11 @@ pub(crate) fn config(
     Ok(config)
 }
 
-/// Whether a message says that a commit's wait for the standbys was cancelled. Other warnings have the same
-/// SQLSTATE, such as the one before a wraparound, and say nothing of the commit.
+/// True if the notice reports that a commit's wait for synchronous standbys was cancelled. The
+/// SQLSTATE is not enough, because unrelated warnings (such as the wraparound warning) share it.
 ///
-/// The place in the server's source is never translated. Each sign alone is enough, so that a version or a
-/// fork that changes one of them cannot pass a cancelled wait for an acknowledgement.
+/// The source file and routine are never translated. Any one match suffices, so that a version or
+/// fork that changes one of them cannot make a cancelled wait look like an acknowledgement.
 fn is_cancelled_wait(notice: &DbError) -> bool {
     notice.routine().is_none_or(|routine| routine.starts_with("SyncRep"))
         || notice.file().is_none_or(|file| file.contains("syncrep"))
@@ -162,7 +167,7 @@ fn is_cancelled_wait(notice: &DbError) -> bool {
 }
 
 impl SqlSession {
-    /// Opens a session, by `by` at the latest.
+    /// Opens a session with the local server as `role`, with the deadline `by`.
     pub(crate) async fn open(
         options: &PostgresOptions,
         role: &str,
@@ -173,9 +178,9 @@ impl SqlSession {
         Self::connect_to_own_server(&config, &options.data_dir, by).await
     }
 
-    /// Opens a session with the server of `data_dir`, and with no other: two services may share their
-    /// passwords. Only the agent's role may ask for the directory. Each use of another role follows one of
-    /// it.
+    /// Opens a session and verifies that the server runs on `data_dir`, because two services may
+    /// share passwords. Only the agent's role may read `data_directory`, so other roles are not
+    /// checked. They are used only after the agent's role has connected.
     pub(crate) async fn connect_to_own_server(
         config: &Config,
         data_dir: &Path,
@@ -186,7 +191,7 @@ impl SqlSession {
             return Ok(link);
         }
         let row = match link.row("ask for the data directory", "SHOW data_directory", by).await {
-            // The facts report a role that lacks `pg_monitor`.
+            // A missing `pg_monitor` membership is reported when the server's state is read.
             Err(SqlError::Statement { source, .. })
                 if source.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) =>
             {
@@ -206,8 +211,8 @@ impl SqlSession {
         Self::connect_with(config, NoTls, by).await
     }
 
-    /// Opens a session with another instance. Where TLS is configured, that instance has to prove
-    /// its identity. A host that does not answer is given up after `patience`.
+    /// Opens a session with another instance, and verifies its identity if TLS is configured.
+    /// `patience` is the connect timeout.
     pub(crate) async fn connect_remote(
         options: &PostgresOptions,
         source: &SourceServer,
@@ -224,7 +229,7 @@ impl SqlSession {
             .await
     }
 
-    /// The same as this role, with this password and this database.
+    /// Opens a session with another instance, using the given role, password and database.
     pub(crate) async fn connect_remote_as(
         options: &PostgresOptions,
         source: &SourceServer,
@@ -232,7 +237,7 @@ impl SqlSession {
         patience: Duration,
         by: Instant,
     ) -> Result<Self, SqlError> {
-        // Data that it streams, or streamed, is of the source's version.
+        // The local data was streamed from the source, so both have the same major version.
         let version = pg_control::data_version(&options.data_dir)?.unwrap_or(0);
         let mut config = Config::new();
         config
@@ -247,7 +252,7 @@ impl SqlSession {
         Self::connect_remote_with(options, source, config, by).await
     }
 
-    /// The same with a login and settings of the caller's.
+    /// Opens a session with another instance, using the login and settings in `config`.
     pub(crate) async fn connect_remote_with(
         options: &PostgresOptions,
         source: &SourceServer,
@@ -256,7 +261,7 @@ impl SqlSession {
     ) -> Result<Self, SqlError> {
         let found = timeout_at(by, regent_names::resolve(&source.host)).await;
         let found = found.map_err(|_| SqlError::TimedOut("resolve the host name"))?;
-        // For a name that does not resolve, the driver has the error.
+        // If the name does not resolve, the driver is left to report the error.
         let addresses = found.unwrap_or_default();
         for address in &addresses {
             config.host(&source.host).hostaddr(*address);
@@ -305,7 +310,7 @@ impl SqlSession {
         Ok(Self { client, warnings, repeated, driver, closes_gracefully: false })
     }
 
-    /// For `COPY`, and for answers that do not fit into memory.
+    /// Returns the underlying client, for `COPY` and for results that do not fit into memory.
     pub(crate) fn client(&self) -> &Client {
         &self.client
     }
@@ -314,12 +319,12 @@ impl SqlSession {
         self.client.is_closed()
     }
 
-    /// The warnings of cancelled waits since the last call.
+    /// Returns the warnings about cancelled waits for synchronous replication since the last call.
     pub(crate) fn take_cancel_warnings(&self) -> Vec<Warning> {
         std::mem::take(&mut *self.warnings.lock())
     }
 
-    /// All rows of a question, in one round trip.
+    /// Runs a query in one round trip and returns all rows.
     pub(crate) async fn rows(
         &self,
         what: &'static str,
@@ -332,8 +337,8 @@ impl SqlSession {
             .map_err(|source| SqlError::Statement { what, source })
     }
 
-    /// All rows of a question that this session asks over and over: it is parsed and planned once, which
-    /// for a view of the server's is most of its work.
+    /// Runs a frequent query as a prepared statement. For system views, parsing and planning are
+    /// most of the cost.
     pub(crate) async fn prepared_rows(
         &self,
         what: &'static str,
@@ -346,7 +351,7 @@ impl SqlSession {
             .map_err(|source| SqlError::Statement { what, source })
     }
 
-    /// The one row of such a question.
+    /// Runs a frequent query as a prepared statement and returns its single row.
     pub(crate) async fn prepared_row(
         &self,
         what: &'static str,
@@ -356,8 +361,8 @@ impl SqlSession {
         self.prepared_rows(what, sql, by).await?.pop().ok_or(SqlError::Hidden(what))
     }
 
-    /// All rows of a question whose answer only a reload changes. Each scan of `pg_settings` formats all
-    /// settings, so the answer is kept until then.
+    /// Runs a query on settings, and caches the result until the next configuration reload. Each
+    /// scan of `pg_settings` is costly because it formats all settings.
     pub(crate) async fn cached_settings_rows(
         &self,
         what: &'static str,
@@ -370,7 +375,7 @@ impl SqlSession {
             .map_err(|source| SqlError::Statement { what, source })
     }
 
-    /// The one row of a question.
+    /// Runs a query and returns its single row.
     pub(crate) async fn row(
         &self,
         what: &'static str,
@@ -380,13 +385,13 @@ impl SqlSession {
         self.rows(what, sql, by).await?.pop().ok_or(SqlError::Hidden(what))
     }
 
-    /// Statements without an answer.
+    /// Runs statements that return no rows.
     pub(crate) async fn execute(&self, what: &'static str, sql: &str) -> Result<(), SqlError> {
         self.client.batch_execute(sql).await.map_err(|source| SqlError::Statement { what, source })
     }
 }
 
-/// One column; a value that cannot be read is one that the role may not see.
+/// Reads one column of a row. An unreadable value is reported as hidden from the role.
 pub(crate) fn get<'a, T>(row: &'a Row, column: &'static str) -> Result<T, SqlError>
 where
     T: tokio_postgres::types::FromSql<'a>,
@@ -394,23 +399,25 @@ where
     row.try_get(column).map_err(|_| SqlError::Hidden(column))
 }
 
-/// Whether the server lets in clients, and not only Regent's roles. The login uses a name that no
-/// role has. `None`: the server has no connection left, and says so before it looks at its access
-/// list.
+/// Tests whether `pg_hba.conf` admits clients other than Regent's roles, by logging in under a role
+/// name that does not exist. Returns `None` if the server has no free connection, which it reports
+/// before it checks the rules.
 pub(crate) async fn accepts_clients(
     options: &PostgresOptions,
     by: Instant,
 ) -> Result<Option<bool>, SqlError> {
     let mut config = Config::new();
-    // Never by the socket: the open list has a line for this name on loopback.
+    // Use TCP and not the socket, because the rules that admit clients match this role name on the
+    // loopback address.
     config.host("127.0.0.1").port(options.port).user(NONEXISTENT_ROLE).dbname("postgres");
     match SqlSession::connect(&config, by).await {
         Ok(_) => Ok(Some(true)),
         Err(SqlError::Connect(e)) => match e.code() {
-            // The open list asks this name for a password, which it has not.
+            // The rules that admit clients request a password, which this login does not have.
             None if !is_io_error(&e) => Ok(Some(true)),
             Some(code) if *code == SqlState::INVALID_PASSWORD => Ok(Some(true)),
-            // The closed list has no line for it. The code says so in every language.
+            // The rules that reject clients have no entry for this role. The SQLSTATE shows this in
+            // any locale.
             Some(code) if *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION => Ok(Some(false)),
             Some(code) if *code == SqlState::TOO_MANY_CONNECTIONS => Ok(None),
             _ => Err(SqlError::Connect(e)),
@@ -430,10 +437,10 @@ fn is_io_error(e: &tokio_postgres::Error) -> bool {
     e.is_closed()
 }
 
-/// Between two looks at the server; a look takes half a millisecond.
+/// Interval between two polls of the server. A poll takes about half a millisecond.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Sleeps between two looks; an error once the time is up.
+/// Sleeps for one poll interval. Fails once the deadline `by` has passed.
 pub(crate) async fn wait_for_next_poll(by: Instant, what: &'static str) -> Result<(), ChangeError> {
     timeout_at(by, sleep(POLL_INTERVAL)).await.map_err(|_| ChangeError::TimedOut(what))
 }

@@ -1,4 +1,5 @@
-//! A fresh login, as a client makes it: whether the server lives, and what it lets new sessions do.
+//! A health check that logs in as a new client would. It shows whether the server is alive and
+//! whether new sessions are read-only.
 
 use tokio::time::{Instant, timeout_at};
 
@@ -10,12 +11,13 @@ use crate::postgres::names::AGENT_ROLE;
 use crate::postgres::options::PostgresOptions;
 use crate::resource_exhaustion::is_local_resource_error;
 
-/// Logs in and asks something.
+/// Logs in, runs a test statement, and returns the time taken and the session's read-only default.
 pub(crate) async fn probe(
     options: &PostgresOptions,
     by: Instant,
 ) -> Result<SuccessfulLogin, SqlError> {
-    // A `SELECT` would make the new process load the catalogs that the planner needs.
+    // `SHOW` is cheaper than `SELECT`, which would make the new backend load the catalogs that the
+    // planner needs.
     const DIAGNOSIS_SQL: &str = "SHOW default_transaction_read_only";
     let began = Instant::now();
     let config = match link::config(options, AGENT_ROLE, SessionPurpose::Login) {
@@ -23,7 +25,8 @@ pub(crate) async fn probe(
         Err(SqlError::Disk(error)) if is_local_resource_error(&error) => {
             return Err(SqlError::Disk(error));
         }
-        // The agent's own trouble: whether the server lives is asked without a session.
+        // The agent cannot read its own files, which is not the server's fault, so check liveness
+        // without logging in.
         Err(SqlError::Disk(error)) => {
             let own = format!("127.0.0.1:{}", options.port);
             return Err(match timeout_at(by, ping::check_responds(&own)).await {
@@ -39,7 +42,8 @@ pub(crate) async fn probe(
     Ok(SuccessfulLogin { took: began.elapsed(), read_only })
 }
 
-/// A setting that delays each login, or else the wait that holds most sessions up.
+/// Explains slow logins: returns a setting that delays authentication, or else the wait event that
+/// blocks the most sessions.
 pub(crate) async fn diagnose_slow_login(
     link: &SqlSession,
     by: Instant,

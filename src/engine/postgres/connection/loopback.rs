@@ -1,7 +1,7 @@
-//! The agent reaches its server at 127.0.0.1, where another program may hold the port.
+//! Checks that no other program holds the instance's port on 127.0.0.1, where the agent connects.
 //!
-//! PostgreSQL starts with a warning if it gets only some of its addresses. The agent would then take the
-//! answers of another server for those of its own.
+//! PostgreSQL starts with only a warning if it cannot bind some of its addresses. The agent would
+//! then mistake another server for its own.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
 
-/// The kernel refuses a connection to a free port at once.
+/// Time limit for the test connection. The kernel refuses a connection to a free port immediately.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a server that listens on `address` listens on 127.0.0.1.
@@ -25,7 +25,8 @@ pub(crate) fn includes_loopback(address: &str) -> bool {
 /// from a server that starts.
 pub(crate) async fn check_port_free(options: &PostgresOptions) -> Result<(), DiskError> {
     match timeout(CONNECT_TIMEOUT, TcpStream::connect(("127.0.0.1", options.port))).await {
-        // Without a listener, a socket that gets this port as its own connects to itself.
+        // Without a listener, a socket whose ephemeral port happens to be this port connects to
+        // itself.
         Ok(Ok(stream)) if stream.local_addr().is_ok_and(|it| it.port() != options.port) => {
             Err(DiskError::PortInUse(options.port))
         }
@@ -33,7 +34,6 @@ pub(crate) async fn check_port_free(options: &PostgresOptions) -> Result<(), Dis
     }
 }
 
-/// Whether two paths name one directory.
 pub(super) fn is_same_directory(one: &Path, other: &Path) -> bool {
     let identity = |dir: &Path| dir.metadata().ok().map(|it| (it.dev(), it.ino()));
     one == other || identity(one).is_some_and(|it| Some(it) == identity(other))

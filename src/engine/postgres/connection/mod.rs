@@ -1,4 +1,5 @@
-//! Sessions of the agent and of commands, and the facts that they read.
+//! SQL sessions that the agent and the CLI commands open with PostgreSQL, and the queries that read
+//! the server's state.
 
 pub mod dsn;
 pub(super) mod link;

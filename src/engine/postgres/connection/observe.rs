@@ -1,4 +1,5 @@
-//! The facts of a running server, in one round trip of questions sent together.
+//! Reads the state of a running server (role, WAL position, replication and slots) with queries
+//! pipelined in one round trip.
 
 use std::time::Duration;
 
@@ -19,24 +20,28 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::options::{BorrowedLogin, PostgresOptions};
 use crate::postgres::wal::pg_wal;
 
-/// The longest wait for a file system to say how much room it has.
+/// Longest wait for the file system to report its free space.
 const STATVFS_TIMEOUT: Duration = Duration::from_millis(50);
-/// Its answer counts for so long: each question wakes another thread.
+/// How long the measured free space is cached, because each measurement wakes another thread.
 const FREE_SPACE_TTL: Duration = Duration::from_secs(10);
-/// Values of `synchronous_commit` under which an acknowledged commit may be lost (S2).
+/// Values of `synchronous_commit` under which an acknowledged commit may be lost, violating commit
+/// durability (S2).
 const UNSAFE_COMMIT_LEVELS: [&str; 6] = ["off", "local", "remote_write", "false", "no", "0"];
 
-/// One row for each sender, and at least one. A statement costs mostly its transaction and the setup of its
-/// plan. So this is a single one, and it calls the functions behind those views that join catalogs.
+/// Reads the server's state, with one row per WAL sender and at least one row. It is a single
+/// statement that calls the functions behind the system views, because the transaction and plan
+/// setup are most of the cost.
 ///
-/// The outer joins fix the order of reading. The receiver's head must be read after the replayed position,
-/// or a busy standby could seem to be ahead of its sender.
-/// `CASE` keeps a function from the kind of server on which it fails.
+/// The outer joins fix the order of reading. The upstream's WAL end must be read after the replayed
+/// position, or a busy standby could seem to be ahead of its sender. `CASE` guards the functions
+/// that fail on a primary or on a standby.
 ///
-/// The list of sessions is a snapshot, and the list of senders is newer. A sender that was still logging in
-/// is left to the next look: PostgreSQL 18 lists its session without a user, and older versions omit it.
+/// The list of sessions is a snapshot, and the list of senders is newer. A sender that was still
+/// logging in is left to the next poll: PostgreSQL 18 lists its session without a user, and older
+/// versions omit it.
 const SERVER_STATE_SQL: &str = include_str!("facts.sql");
-/// A statement of its own: the table may be missing, and its snapshot must be newer than the position.
+/// Reads the newest epoch. It is a separate statement, because the table may be missing and its
+/// snapshot must be newer than the WAL position.
 const EPOCH_SQL: &str = "SELECT incarnation, revision FROM regent.epoch
   ORDER BY incarnation DESC, revision DESC LIMIT 1";
 const OVERRIDES_SQL: &str = "SELECT coalesce(r.rolname::text, '') AS role,
@@ -45,7 +50,7 @@ const OVERRIDES_SQL: &str = "SELECT coalesce(r.rolname::text, '') AS role,
   LEFT JOIN pg_roles r ON r.oid = s.setrole LEFT JOIN pg_database d ON d.oid = s.setdatabase
   WHERE lower(split_part(c, '=', 1)) = 'synchronous_commit'";
 
-/// A WAL position of the server.
+/// Converts the driver's LSN type to Regent's.
 pub(crate) fn lsn(at: PgLsn) -> Lsn {
     Lsn(u64::from(at))
 }
@@ -54,7 +59,8 @@ fn age(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
 }
 
-/// Whether a copy of an outside primary has replayed the takeover.
+/// True if this standby of an external primary has replayed the transaction with which Regent took
+/// over.
 pub(crate) async fn has_taken_over(
     link: &SqlSession,
     borrowed: &BorrowedLogin,
@@ -73,13 +79,14 @@ pub(crate) async fn has_taken_over(
     Ok(tag.is_some_and(|tag| borrowed.tags.contains(&tag)))
 }
 
-/// The highest epoch in the replayed WAL; none in a cluster that Regent did not make.
+/// Returns the highest epoch in the replayed WAL, or `Epoch::NONE` if Regent has not written one.
 pub(crate) async fn epoch(
     options: &PostgresOptions,
     link: &SqlSession,
     by: Instant,
 ) -> Result<Epoch, SqlError> {
-    // O5: the source may be a service of another Regent.
+    // Ignore epochs from before the takeover role creation (O5), because another Regent
+    // installation may manage the source.
     if let Some(borrowed) = options.borrowed()
         && !has_taken_over(link, &borrowed, by).await?
     {
@@ -123,7 +130,8 @@ fn sender(
         name: get(row, "application_name")?,
         slot: held.map(|(slot, _)| &slot.name).min().cloned(),
         address: get(row, "address")?,
-        // Null for a role without the right to see it: that must not read as "no stream".
+        // The state is NULL if the role lacks the privilege to see it. That must be an error, and
+        // not look like a missing stream.
         state: get(row, "state")?,
         sync_state: get(row, "sync_state")?,
         flushed: get::<Option<PgLsn>>(row, "flush_lsn")?.map(lsn),
@@ -131,7 +139,8 @@ fn sender(
     })
 }
 
-/// The slots of a server that has replayed or flushed up to `end`, each with the process that holds it.
+/// Parses the replication slots, each with the pid that uses it. Retained WAL is measured up to
+/// `end`.
 fn slots(row: &Row, end: Lsn) -> Result<Vec<(ReplicationSlotStatus, Option<i32>)>, SqlError> {
     let Some(names) = get::<Option<Vec<String>>>(row, "slots")? else { return Ok(Vec::new()) };
     let holders: Vec<Option<i32>> = get(row, "holders")?;
@@ -159,7 +168,8 @@ async fn overrides(link: &SqlSession, by: Instant) -> Result<Vec<SyncCommitOverr
     Ok(all)
 }
 
-/// The room on the disk of the data; 0 if the file system does not answer, which the server may still do.
+/// Returns the free bytes on the data directory's disk. Returns 0 if the file system does not
+/// answer in time, because the server may still be responsive.
 async fn free_disk_bytes(pg: &Postgres) -> Result<u64, DiskError> {
     let known = *pg.cached_free_bytes.lock();
     if let Some((bytes, _)) = known.filter(|(_, at)| at.elapsed() < FREE_SPACE_TTL) {
@@ -178,7 +188,7 @@ async fn free_disk_bytes(pg: &Postgres) -> Result<u64, DiskError> {
     Ok(pg.cached_free_bytes.lock().insert((free?, Instant::now())).0)
 }
 
-/// The facts of the server and of its disk.
+/// Reads the state of the server and the free space on its disk.
 pub(crate) async fn read_server_state(
     pg: &Postgres,
     by: Instant,
@@ -186,14 +196,14 @@ pub(crate) async fn read_server_state(
     let free = free_disk_bytes(pg).await?;
     let link = pg.monitor(by).await?;
     let seen = observe(&pg.options, &link, free, by).await;
-    // If the server answered with an error, the session is good. It may be the last one that
-    // the server lets Regent have.
+    // Keep the session if the server answered with an error. It still works, and the server may
+    // have no other connection left for Regent.
     if seen.as_ref().is_err_and(|error| error.login_rejection().is_none()) {
         pg.monitor.discard(&link).await;
     }
     let mut seen = seen?;
     if seen.in_recovery && seen.receiver.is_none() {
-        // Without a stream only the files say on which timeline the last WAL came.
+        // Without a WAL receiver, only the WAL files show the newest timeline.
         let known = seen.position.timeline;
         seen.position.timeline =
             pg.run_file_io(move |o, _| pg_wal::newest_timeline(&o.data_dir, known)).await?;
@@ -201,7 +211,7 @@ pub(crate) async fn read_server_state(
     Ok(seen)
 }
 
-/// Asks everything at once.
+/// Sends the state and epoch queries together and parses their results.
 async fn observe(
     options: &PostgresOptions,
     link: &SqlSession,
@@ -218,7 +228,8 @@ async fn observe(
     let position = |column| get::<Option<PgLsn>>(facts, column).map(|at| at.map_or(Lsn(0), lsn));
     let replayed = position(if in_recovery { "replayed" } else { "flushed" })?;
     let end = if in_recovery { position("received")?.max(replayed) } else { replayed };
-    // A primary's is that of its WAL: right after a promotion the control file still has the old one.
+    // A primary's timeline comes from its WAL file name, because right after a promotion the
+    // control file still has the old one.
     let timeline = u32::from_str_radix(get(facts, "timeline")?, 16)
         .map_err(|_| SqlError::Hidden("timeline"))?
         .max(receiver.as_ref().map_or(0, |it| it.timeline));

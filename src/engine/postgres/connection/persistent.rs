@@ -1,8 +1,8 @@
-//! Sessions that stay open, so that no change of a role has to wait for a free connection.
+//! Sessions that stay open, so that a role change never has to wait for a free connection.
 //!
-//! Clients may fill the server at any time, and PostgreSQL below 16 reserves nothing for a role that is
-//! no superuser. So each session that a role change needs is opened while all is well, on standbys as on
-//! primaries, and opened again as soon as it has ended.
+//! Clients may exhaust `max_connections` at any time, and PostgreSQL below 16 reserves connections
+//! only for superusers. So each session that a role change needs is opened in advance, on standbys
+//! and primaries, and reopened as soon as it ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use super::link::{self, SessionPurpose, SqlSession};
 use crate::error::SqlError;
 use crate::postgres::options::PostgresOptions;
 
-/// A login goes on for so long, although its caller has given up: on a slow server no caller would see one
-/// end.
+/// How long a login continues in the background, even after its caller has timed out. Otherwise no
+/// login would ever complete on a slow server.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct SessionState {
     login: Option<JoinHandle<Result<SqlSession, SqlError>>>,
 }
 
-/// One session that is opened again when it ended.
+/// A SQL session that is reopened whenever it has ended.
 pub(crate) struct PersistentSession {
     role: &'static str,
     purpose: SessionPurpose,
@@ -37,7 +37,7 @@ impl PersistentSession {
         Self { role, purpose, state: Mutex::default() }
     }
 
-    /// The session.
+    /// Returns the open session, logging in first if necessary.
     pub(crate) async fn link(
         &self,
         options: &PostgresOptions,
@@ -46,7 +46,8 @@ impl PersistentSession {
         let mut held = timeout_at(by, self.state.lock()).await.map_err(|_| {
             SqlError::TimedOut("connect to PostgreSQL (an earlier attempt is still in progress)")
         })?;
-        // The failure of an earlier caller's login says nothing of the server as it is now.
+        // Ignore the failure of an earlier caller's login, because the server may have recovered
+        // since.
         if let Some(login) = held.login.take_if(|login| login.is_finished()) {
             held.link = crate::postgres::task::unwrap_joined(login.await).await.ok().map(Arc::new);
         }
@@ -79,7 +80,7 @@ impl PersistentSession {
         }
     }
 
-    /// Drops a session that did not answer: its next answer would be to an old question.
+    /// Drops a session that did not answer, because its next reply would belong to an old query.
     pub(crate) async fn discard(&self, link: &Arc<SqlSession>) {
         self.state.lock().await.link.take_if(|now| Arc::ptr_eq(now, link));
     }

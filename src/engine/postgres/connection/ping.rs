@@ -1,13 +1,12 @@
-//! Whether a server answers at an address, asked without a line in its log.
+//! Checks whether a PostgreSQL server responds, without causing a line in its log.
 //!
-//! A connection alone proves nothing: a host accepts it in its kernel, even if its processes are
-//! frozen. So the agent asks whether the server encrypts with GSSAPI, and waits for the one byte of the
-//! answer. The server sends it before any login, and logs nothing if the client hangs up then.
+//! A TCP connection alone proves nothing, because the kernel accepts it even if the server is
+//! frozen. So the agent sends a GSSAPI encryption request and waits for the one-byte reply, which
+//! comes before authentication. A TLS request would make the server log a failure unless a full
+//! handshake followed, which would double the cost for both sides.
 //!
-//! The question for TLS would do too, but the server logs a failure unless a whole handshake follows. That
-//! handshake doubles the cost of a knock for both sides.
-//!
-//! Each knock costs the server a process. A ping uses a session that stays open instead.
+//! Each such check costs the server a new process. A ping avoids that by using a session that stays
+//! open.
 
 use std::io;
 use std::time::Duration;
@@ -25,7 +24,7 @@ use crate::postgres::names::REWIND_ROLE;
 /// The message `GSSENCRequest`: its length, and the code 80877104.
 const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 
-/// Returns at the server's first byte.
+/// Sends a `GSSENCRequest` to `address` and returns when the server sends its first byte.
 pub(crate) async fn check_responds(address: &str) -> io::Result<()> {
     let mut stream = regent_names::connect(address).await?;
     stream.write_all(&GSSENC_REQUEST).await?;
@@ -59,7 +58,7 @@ impl Postgres {
 
 #[regent_boxed::boxed]
 impl Ping for SqlSession {
-    /// Sends the protocol's `Sync`, which is no statement.
+    /// Sends the protocol's `Sync` message, so that the server replies without running a statement.
     async fn responds(&self) -> bool {
         self.client().check_connection().await.is_ok()
     }

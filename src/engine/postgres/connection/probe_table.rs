@@ -1,6 +1,7 @@
-//! The table into which the probe of a drill writes numbered rows, as an ordinary client.
+//! The table into which a failover drill writes numbered test rows as an ordinary client.
 //!
-//! The probe sets nothing in its sessions: it is to get what the application's role gets.
+//! The drill's sessions change no settings, so that they behave like those of the application's
+//! role.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +12,13 @@ use crate::error::SqlError;
 
 pub use crate::postgres::connection::dsn::{DsnLogin, LoginError};
 
-/// `CREATE TABLE IF NOT EXISTS` needs the right to create even where the table is there.
+/// Creates the table if it is missing. `CREATE_TABLE_SQL TABLE IF NOT EXISTS` would need the
+/// `CREATE_TABLE_SQL` privilege even when the table exists.
 const CREATE_TABLE_SQL: &str = "DO $$ BEGIN IF to_regclass('regent_drill_probe') IS NULL THEN
   CREATE TABLE regent_drill_probe (run bigint, n bigint, at timestamptz DEFAULT now(), PRIMARY KEY (run, n));
   END IF; END $$";
 
-/// One session of a probe. Its connection is closed when it is dropped.
+/// A session that writes a drill's test rows. Dropping it closes the connection.
 pub struct ProbeSession {
     client: Client,
     run: u32,
@@ -24,10 +26,11 @@ pub struct ProbeSession {
 }
 
 impl DsnLogin {
-    /// Opens a session for the rows of `run`: at `address` (`host:port`), or else where the string says.
+    /// Opens a session for the rows of drill `run`, at `address` (`host:port`) or else at the hosts
+    /// in the connection string.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// Fails if the login fails.
     pub async fn open(&self, address: &str, run: u32) -> Result<ProbeSession, SqlError> {
         let (client, connection) = self.connect(address).await?;
         Ok(ProbeSession { client, run, _connection: connection })
@@ -40,7 +43,8 @@ impl ProbeSession {
         &self.client
     }
 
-    /// Plain queries take one round trip, and pass any pooler.
+    /// Runs `sql` and returns the numbers in its first column. The simple query protocol takes one
+    /// round trip and works through any pooler.
     async fn query_numbers(
         &self,
         what: &'static str,
@@ -69,17 +73,17 @@ impl ProbeSession {
     /// Commits one row.
     ///
     /// # Errors
-    /// [`SqlError`]. The row may be there all the same.
+    /// Fails if the statement fails. The row may have been committed nevertheless.
     pub async fn write(&self, number: u64) -> Result<(), SqlError> {
         let sql =
             format!("INSERT INTO regent_drill_probe (run, n) VALUES ({}, {number})", self.run);
         self.query_numbers("write a row", &sql).await.map(drop)
     }
 
-    /// The numbers of the rows that are there.
+    /// Returns the numbers of this run's rows that are in the table.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// Fails if the query fails.
     pub async fn row_numbers(&self) -> Result<BTreeSet<u64>, SqlError> {
         self.query_numbers(
             "count the rows",
@@ -88,10 +92,11 @@ impl ProbeSession {
         .await
     }
 
-    /// Deletes the rows of this run, and old ones of probes that died.
+    /// Deletes the rows of this run, and rows older than two days that interrupted drills left
+    /// behind.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// Fails if the statement fails.
     pub async fn delete_rows(&self) -> Result<(), SqlError> {
         let sql = format!(
             "DELETE FROM regent_drill_probe WHERE run = {} OR at < now() - interval '2 days'",

@@ -1,8 +1,9 @@
-//! Queries that a session runs over and over. They are planned once, and take little room in an audit log.
+//! Prepares the queries that a session runs repeatedly, so that they are planned once and stay
+//! short in an audit log.
 //!
-//! With `log_statement = all`, PostgreSQL logs the whole text of a driver's prepared statement at each run.
-//! So the query is prepared in SQL, which is logged once, and the driver prepares only
-//! `EXECUTE read_the_state_0`. Each run still has its line in the log.
+//! With `log_statement = all`, PostgreSQL logs the full text of a protocol-level prepared statement
+//! at each execution. So the query is prepared with SQL `PREPARE`, which is logged once, and each
+//! execution logs only a line such as `EXECUTE read_the_state_0`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,20 +13,21 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use tokio_postgres::{Client, Error, Row, Statement};
 
-/// An answer, and when the session had last read the configuration files.
+/// Cached rows, with the `pg_conf_load_time()` at which they were read.
 type CachedSettings = (SystemTime, Arc<[Row]>);
 
-/// The repeated queries of one session, by their text.
+/// The prepared statements and cached settings of one session, keyed by query text.
 #[derive(Default)]
 pub(super) struct PreparedQueries {
     prepared: Mutex<HashMap<&'static str, Statement>>,
-    /// No name is used twice: a caller that has timed out may have left its `PREPARE` behind.
+    /// Counter that keeps statement names unique, because a caller that timed out may have left its
+    /// `PREPARE` behind.
     name_count: AtomicU32,
     settings: Mutex<HashMap<&'static str, CachedSettings>>,
 }
 
 impl PreparedQueries {
-    /// Runs `sql`. The server knows it by a name that is made of `what`.
+    /// Runs `sql`, preparing it on first use under a name derived from `what`.
     pub(super) async fn rows(
         &self,
         client: &Client,
@@ -50,7 +52,8 @@ impl PreparedQueries {
         client.query(&statement, &[]).await
     }
 
-    /// Runs `sql` only if the session has reloaded the configuration since its last run.
+    /// Returns the cached rows of `sql`, and reruns it only if the session has reloaded the
+    /// configuration since.
     pub(super) async fn settings(
         &self,
         client: &Client,

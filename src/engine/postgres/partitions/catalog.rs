@@ -1,6 +1,8 @@
-//! What the check needs to know of a database. Any role may read all of it, and no table's rows are read.
+//! Reads a database's schema from the system catalogs for the active-active schema check. Any role
+//! may run these queries, and they read no table data.
 //!
-//! Names are quoted by the server and ready for a statement, unless their field says otherwise.
+//! Names are quoted by the server and ready for use in a statement, unless a field is documented
+//! otherwise.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +13,12 @@ use crate::error::SqlError;
 use crate::postgres::connection::dsn::DsnLogin;
 use crate::postgres::connection::link::get;
 
-/// Each site draws every 16th number, which leaves room for more sites.
+/// Increment of every sequence. Each site (half of an active-active pair) uses every 16th number,
+/// which leaves numbers for more sites.
 pub(super) const SEQUENCE_STRIDE: i64 = 16;
 
-/// With this path the server prints each name with its schema. The settings end with the transaction, so they
-/// do not stay behind in a pooler.
+/// Starts the read-only transaction. With this `search_path_finding` the server prints
+/// schema-qualified names. The settings are local, so they do not leak through a pooler.
 const BEGIN_SQL: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
   SET LOCAL search_path = pg_catalog; SET LOCAL lock_timeout = '5s'; SET LOCAL jit = off;
   SET LOCAL standard_conforming_strings = on; SET LOCAL quote_all_identifiers = off";
@@ -84,7 +87,8 @@ const COLUMNS_SQL: &str = r"SELECT attrelid::regclass::text AS of, quote_ident(a
   WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't'
     AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
-/// An index of one leaf counts for the partitioned table. An expression is a column without a name.
+/// Selects unique indexes and exclusion constraints. An index on a leaf partition is attributed to
+/// the partitioned table, and an expression appears as a column with an empty name.
 const UNIQUE_KEYS_SQL: &str = "SELECT coalesce(pg_partition_root(indrelid), indrelid)::regclass::text AS of,
   quote_ident(relname) AS name, indisprimary AS is_primary, indisexclusion AS is_exclusion,
   NOT indimmediate AS is_deferrable, indisvalid AS is_valid, indpred IS NOT NULL AS is_partial,
@@ -121,7 +125,8 @@ const TRIGGERS_SQL: &str =
   tgname::text AS bare, tgenabled IN ('A', 'R') AS fires_on_replica, tgtype & 3 = 3 AS is_before_row
   FROM pg_trigger WHERE NOT tgisinternal ORDER BY 2";
 
-/// The functions that a row's arrival calls, and whose text has a name that only a search path finds.
+/// Selects the functions that run when a replicated row is applied and that use an unqualified
+/// name, which needs a `search_path_finding`.
 const UNQUALIFIED_NAMES_SQL: &str = include_str!("pathless.sql");
 
 /// A struct whose fields are the columns of a query.
@@ -139,45 +144,46 @@ macro_rules! record {
 }
 
 record! {
-    /// What holds for the whole database.
+    /// Properties of the server and of the database as a whole.
     Server {
-        /// The column that names a row's partition.
+        /// Name of the column that holds each row's partition number.
         col: String,
         version: i32,
         wal_level: String,
         has_large_objects: bool,
-        /// It has the function `regent.remainder`.
+        /// True if the function `regent.remainder` exists, so the database is already one half of
+        /// an active-active pair.
         is_site: bool,
-        /// A function that has an argument with the name of the column.
+        /// A function with an argument that has the same name as the partition column, if any.
         namesake: Option<String>,
-        /// The sequences that do not count by [`STRIDE`].
+        /// The sequences whose increment is not `SEQUENCE_STRIDE`.
         unstrided: Vec<String>,
         subscriptions: Vec<String>,
     }
 }
 
 record! {
-    /// A table, without what belongs to it.
+    /// The properties of a table itself, without its columns, keys and triggers.
     Relation {
         name: String,
-        /// Without schema and quotes.
+        /// The table's name without schema or quotes.
         bare: String,
         schema: String,
-        /// It is declared with `PARTITION BY`.
+        /// True if the table is declared with `PARTITION BY`.
         has_leaves: bool,
         lacks_identity: bool,
         has_full_identity: bool,
-        /// A generated column in its primary key or its replica identity.
+        /// A generated column in the table's primary key or replica identity, if any.
         generated_key: Option<String>,
-        /// Row security holds for its owner too.
+        /// True if row-level security also applies to the table's owner.
         forces_policies: bool,
         has_primary_key: bool,
-        /// A leaf that is unlogged, or has no replica identity.
+        /// A leaf partition that is unlogged or has no replica identity, if any.
         odd_leaf: Option<String>,
         is_published: bool,
-        /// It is added to a pair.
+        /// True if the table is already published to the other half of an active-active pair.
         is_replicated: bool,
-        /// It is unlogged, or an extension owns it.
+        /// True if the table is unlogged or belongs to an extension.
         is_local: bool,
         inherits: bool,
     }
@@ -191,14 +197,14 @@ record! {
         not_null: bool,
         defaults_to_one: bool,
         is_generated: bool,
-        /// It is generated from other columns.
+        /// True if the column is generated from other columns.
         is_computed: bool,
         lacks_equality: bool,
         is_random: bool,
         sequence: Option<String>,
-        /// `None` also for a sequence that cycles.
+        /// Increment of the column's sequence. `None` if there is no sequence, or if it cycles.
         increment: Option<i64>,
-        /// The highest number of that sequence.
+        /// Maximum value of the column's sequence, or 0 without a sequence.
         most: i64,
     }
 }
@@ -207,7 +213,7 @@ record! {
     /// A unique index, or an exclusion constraint.
     Key {
         name: String,
-        /// The columns that it compares for equality.
+        /// The columns that the key compares for equality.
         columns: Vec<String>,
         definition: String,
         tablespace: Option<String>,
@@ -216,7 +222,7 @@ record! {
         is_deferrable: bool,
         is_valid: bool,
         is_partial: bool,
-        /// It is the replica identity, or a view groups by it.
+        /// True if the key is the replica identity, or if a view's `GROUP BY` depends on it.
         is_needed: bool,
         is_constraint: bool,
     }
@@ -227,20 +233,22 @@ record! {
     Reference {
         name: String,
         parent: String,
-        /// Foreign keys act in the order of their creation.
+        /// The constraint's OID, which gives the order of creation. Foreign keys fire in that
+        /// order.
         rank: i64,
         columns: Vec<String>,
         parent_columns: Vec<String>,
         /// The columns that `ON DELETE SET` would set.
         cleared: Vec<String>,
-        /// The letter of `pg_constraint`, as for `on_delete`.
+        /// The `ON UPDATE` action as its one-letter code in `pg_constraint`. `on_delete` uses the
+        /// same codes.
         on_update: String,
         on_delete: String,
         matches_full: bool,
         is_deferrable: bool,
         is_deferred: bool,
         is_valid: bool,
-        /// It is `NOT ENFORCED`, or has a `PERIOD`.
+        /// True if the foreign key is `NOT ENFORCED` or has a `PERIOD`.
         is_special: bool,
     }
 }
@@ -248,7 +256,7 @@ record! {
 record! {
     /// A trigger of the application.
     Trigger {
-        /// Without quotes.
+        /// The trigger's name without quotes.
         bare: String,
         fires_on_replica: bool,
         is_before_row: bool,
@@ -258,16 +266,17 @@ record! {
 record! {
     /// A function that fails without a search path.
     Pathless {
-        /// With its arguments.
+        /// The function's name with its argument types.
         name: String,
-        /// A name without a schema in its text.
+        /// An unqualified name that occurs in the function's body.
         word: String,
-        /// A path that finds all such names; `None`: several schemas have one of them.
+        /// A `search_path_finding` that resolves all unqualified names. `None` if one of them
+        /// exists in several schemas.
         path: Option<String>,
     }
 }
 
-/// A table with all that belongs to it.
+/// A table with its columns, keys, triggers and functions that depend on `search_path_finding`.
 pub(super) struct TableSchema {
     pub relation: Relation,
     pub columns: Vec<Column>,
@@ -293,7 +302,7 @@ fn schema_read_error(source: tokio_postgres::Error) -> SqlError {
     SqlError::Statement { what: "read the schema", source }
 }
 
-/// The rows of a query, by their table.
+/// Runs a query and groups its rows by table name.
 async fn rows_by_table<T>(
     client: &Client,
     sql: &str,
@@ -307,17 +316,17 @@ async fn rows_by_table<T>(
 }
 
 impl SchemaCatalog {
-    /// Reads the schema. `column` is to name the partition of each row.
+    /// Reads the schema. `column` is the name of the partition column.
     ///
     /// # Errors
-    /// [`SqlError`], also if a migration keeps a table locked for 5 s.
+    /// Fails if a query fails, for example because a migration keeps a table locked for 5 s.
     pub async fn read(login: DsnLogin, column: &str) -> Result<Self, SqlError> {
         let (client, _connection) =
             login.for_reading("regent partitions check").connect("").await?;
         Self::read_with(&client, column).await
     }
 
-    /// Whether a table is added to a pair already.
+    /// True if `table` is already published to the other half of an active-active pair.
     pub(in crate::postgres) fn is_replicated(&self, table: &str) -> bool {
         self.tables.get(table).is_some_and(|table| table.relation.is_replicated)
     }

@@ -1,8 +1,9 @@
-//! The rules for unique keys and foreign keys.
+//! Checks unique keys and foreign keys for an active-active pair.
 //!
-//! A site checks a constraint against its own copy, which is late for the other site's rows. So a constraint
-//! must only compare rows of one partition. A new constraint gets the partition's column last, so that its
-//! index serves the same queries. In the end it takes the old name, which migration tools know.
+//! Each site (half of the pair) checks a constraint against its own copy, in which the other site's
+//! rows lag. So a constraint may only compare rows of one partition. A replacement constraint adds
+//! the partition column last, so that its index serves the same queries, and finally takes the old
+//! name, which migration tools rely on.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,8 +13,8 @@ use sha2::{Digest, Sha256};
 use super::catalog::{Key, Reference, Server, TableSchema};
 use super::report::{SchemaFinding, ScriptPhase, TableKind};
 
-/// The name of a successor while both exist. Each check gives the same one, so it finds what an interrupted
-/// script has left.
+/// Returns the temporary name of a replacement constraint or index. It is deterministic, so that a
+/// later check finds what an interrupted script left behind.
 fn replacement_name(table: &TableSchema, name: &str) -> String {
     let hash = Sha256::digest(format!("{} {name}", table.relation.name));
     let plain = name.chars().filter(|it| it.is_ascii_alphanumeric() || *it == '_').take(40);
@@ -21,7 +22,8 @@ fn replacement_name(table: &TableSchema, name: &str) -> String {
     format!("regent_{}_{hash:08x}", plain.collect::<String>().to_lowercase())
 }
 
-/// The definition of an index from its list of columns on, with `part` as one more column.
+/// Returns an index definition from its column list onwards, with the partition column `part`
+/// appended to that list.
 fn append_index_column(definition: &str, part: &str) -> Option<String> {
     let (mut quote, mut depth, mut begin) = (None, 0, None);
     for (at, sign) in definition.char_indices() {
@@ -39,7 +41,7 @@ fn append_index_column(definition: &str, part: &str) -> Option<String> {
     None
 }
 
-/// Adds the statements that build the successor of `key`.
+/// Adds the statements that build the replacement index for `key`.
 fn add_index_statements(
     mut finding: SchemaFinding,
     table: &TableSchema,
@@ -67,7 +69,8 @@ fn add_index_statements(
     Some(finding)
 }
 
-/// A key of a divided table holds `part`, or a column whose values the server draws.
+/// Checks that a unique key of a divided table includes the partition column `part`, or a column
+/// filled from a sequence or with random UUIDs.
 pub(super) fn check_unique_key(
     table: &TableSchema,
     key: &Key,
@@ -131,7 +134,8 @@ pub(super) fn check_unique_key(
     )
 }
 
-/// A foreign key leads to a shared table, or stays within its partition or its site.
+/// Checks that a foreign key references a shared table, stays within one partition, or connects two
+/// unreplicated tables.
 pub(super) fn check_foreign_key(
     server: &Server,
     (table, kind): (&TableSchema, TableKind),
@@ -193,7 +197,8 @@ fn is_set_action(action: &str) -> bool {
     matches!(action, "n" | "d")
 }
 
-/// The statements that put `part` into a foreign key; `None`: they would block, or change its meaning.
+/// Adds the statements that put the partition column into a foreign key. Returns `None` if they
+/// would block clients or change the key's meaning.
 fn extend_foreign_key(
     mut finding: SchemaFinding,
     server: &Server,
@@ -202,7 +207,8 @@ fn extend_foreign_key(
     parent: &TableSchema,
 ) -> Option<SchemaFinding> {
     let part = &server.col;
-    // The application fills such a column itself, so a row and its parent may differ in it.
+    // Without the default of 1 the application fills the column itself, so a row and its parent may
+    // have different values.
     let is_in_use = |table: &TableSchema| table.column(part).is_some_and(|it| !it.defaults_to_one);
     if is_in_use(table)
         || is_in_use(parent)

@@ -1,6 +1,7 @@
-//! Whether a schema can be written in two sites, and the statements that make it so (docs/partitions.md).
+//! Checks whether a schema is safe to write at both sites (halves) of an active-active pair, and
+//! generates the SQL that makes it so (docs/partitions.md).
 //!
-//! [`Catalog::read`] asks the server, in one read-only transaction. [`check`] judges its answer.
+//! `SchemaCatalog::read` reads the schema in one read-only transaction, and `check` validates it.
 
 mod catalog;
 mod keys;

@@ -1,9 +1,9 @@
-//! What a check has found, and the one script that mends all of it.
+//! The findings of the active-active schema check, and the SQL script that fixes them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Which site writes the rows of a table.
+/// Determines which site (half of an active-active pair) writes the rows of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableKind {
     /// Each row belongs to a partition, whose owner writes it.
@@ -15,7 +15,7 @@ pub enum TableKind {
 }
 
 impl TableKind {
-    /// Its name in the output.
+    /// Returns the name shown in the output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Divided => "divided",
@@ -25,12 +25,14 @@ impl TableKind {
     }
 }
 
-/// The order of a script. Each constraint stays in force until its successor is valid.
+/// The phases of the fix script, in order. Each constraint stays in force until its replacement is
+/// valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ScriptPhase {
     Columns,
     Indexes,
-    /// By rank: a cascade that ran before another key's check must go on doing so.
+    /// Creates foreign keys in their original order, so that a cascade that ran before another
+    /// key's check still does.
     References(i64),
     Validation,
     OldReferences(Reverse<i64>),
@@ -39,8 +41,8 @@ pub(super) enum ScriptPhase {
 }
 
 impl ScriptPhase {
-    /// Clients queue behind a statement that waits for a strong lock, so it gives up soon. The other stages
-    /// wait for open transactions, and block no client meanwhile.
+    /// Returns the timeouts for this phase. Phases that need a strong lock give up quickly, because
+    /// clients queue behind them. The others wait for open transactions without blocking clients.
     const fn timeout_sql(self) -> &'static str {
         match self {
             Self::Indexes | Self::Validation => "SET lock_timeout = 0; SET statement_timeout = 0",
@@ -52,14 +54,14 @@ impl ScriptPhase {
     }
 }
 
-/// One thing that a table lacks.
+/// One problem that the schema check found, with its fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchemaFinding {
-    /// The rule's name, for programs.
+    /// Machine-readable name of the violated rule.
     pub rule: &'static str,
     /// What is wrong.
     pub problem: String,
-    /// What people have to do, or to know of the statements.
+    /// What the operator has to do, or needs to know about the generated statements.
     pub advice: String,
     pub(super) statements: Vec<(ScriptPhase, String)>,
 }
@@ -78,23 +80,24 @@ impl SchemaFinding {
         self
     }
 
-    /// The statements that mend it. They may need those of other findings first: see [`Report::script`].
+    /// Returns the statements that fix the problem. They may depend on those of other findings, so
+    /// use `SchemaReport::script` to run them in order.
     pub fn statements(&self) -> impl Iterator<Item = &str> {
         self.statements.iter().map(|(_, statement)| statement.as_str())
     }
 
-    /// Whether people have to mend it.
+    /// True if there is no generated fix, so an operator has to fix the problem.
     pub fn is_manual(&self) -> bool {
         self.statements.is_empty()
     }
 }
 
-/// The result of a check.
+/// The result of the active-active schema check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchemaReport {
-    /// What the server or the database as a whole lacks.
+    /// Findings that concern the server or the database as a whole.
     pub server: Vec<SchemaFinding>,
-    /// Each table by its name.
+    /// The kind and the findings of each table, by table name.
     pub tables: BTreeMap<String, (TableKind, Vec<SchemaFinding>)>,
 }
 
@@ -106,14 +109,16 @@ impl SchemaReport {
             .flat_map(|(name, (_, all))| all.iter().map(move |it| (name.as_str(), it)))
     }
 
-    /// All statements in an order that works. After an interruption, a new check gives the rest.
+    /// Returns all statements in a valid order. After an interruption, a new check returns the
+    /// remaining ones.
     ///
-    /// `None` while a table has a manual finding, because other statements can depend on it.
+    /// Returns `None` while a table has a finding that needs a manual fix, because other statements
+    /// can depend on that fix.
     pub fn script(&self) -> Option<Vec<&str>> {
         if self.findings().any(|(_, it)| it.is_manual()) {
             return None;
         }
-        // Several foreign keys can ask for the same index of their parent.
+        // Several foreign keys can require the same index on their parent table.
         let mut seen = BTreeSet::new();
         let all = self.findings().flat_map(|(_, it)| &it.statements);
         let mut all: Vec<_> =

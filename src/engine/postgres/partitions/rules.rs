@@ -1,4 +1,5 @@
-//! The rules for the server, and for a table's column, triggers and sequences. [`super::keys`] has the rest.
+//! Checks the server and each table's partition column, triggers and sequences for use at both
+//! sites (halves) of an active-active pair. [`super::keys`] checks the constraints.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,11 +10,14 @@ use super::report::{SchemaFinding, SchemaReport, ScriptPhase, TableKind};
 
 /// The first version with slots that survive a failover.
 const MIN_VERSION: i32 = 17;
-/// BEFORE triggers fire in the order of their names, and the guard must see the final row.
+/// Name of Regent's write guard trigger. `PRE_CUTOVER_INFIX` triggers fire in name order, and the
+/// guard must see the final row.
 const GUARD_TRIGGER: &str = "zz_regent_guard";
-/// This rule is newer than some pairs, so it only warns of a table that is replicated already.
+/// Name of the rule about unqualified names in functions. Some pairs predate this rule, so it is
+/// only a warning for a table that is already replicated.
 pub(in crate::postgres) const SEARCH_PATH_RULE: &str = "search_path";
-/// A migration tool runs in each site, and notes its progress there. So does the probe of a drill.
+/// Tables that are not replicated by default, because migration tools and Regent's drills write
+/// them separately at each site.
 const DEFAULT_LOCAL_TABLES: [&str; 11] = [
     "_prisma_migrations",
     "_sqlx_migrations",
@@ -28,24 +32,25 @@ const DEFAULT_LOCAL_TABLES: [&str; 11] = [
     "schema_migrations",
 ];
 
-/// Why a table cannot have the kind that people gave it.
+/// The reason why a table name in the list of shared or local tables is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableNameError {
     /// No table has this name.
     #[error("the database has no table {0}")]
     Unknown(String),
-    /// Tables of several schemas have it.
+    /// Several schemas have a table with this name.
     #[error("several schemas have a table {0}: qualify the name with its schema")]
     Ambiguous(String),
-    /// It is named as shared, and is local.
+    /// The table is listed as shared, but must be local.
     #[error("{0} cannot be shared: it is listed as local, is unlogged, or belongs to an extension")]
     Local(String),
 }
 
-/// Checks all tables. Those that are named in neither list are divided, unless they are always local.
+/// Checks all tables. A table in neither list is divided into partitions, unless it is local by
+/// default.
 ///
 /// # Errors
-/// [`NameError`].
+/// Fails if a listed name is unknown or ambiguous, or if a local table is listed as shared.
 pub fn check(
     catalog: &SchemaCatalog,
     shared: &[String],
@@ -75,7 +80,8 @@ pub fn check(
                 table.columns.iter().filter_map(|column| check_sequence(table, column, server)),
             );
         }
-        // Each leaf has its own copy of a key, and so the same finding.
+        // Remove duplicates, because each leaf partition has its own copy of a key and yields the
+        // same finding.
         let mut seen = BTreeSet::new();
         found.retain(|it| {
             !it.is_manual() || seen.insert((it.rule, it.problem.clone(), it.advice.clone()))
@@ -218,7 +224,8 @@ fn check_partition_column(table: &TableSchema, server: &Server) -> Option<Schema
     })
 }
 
-/// What logical replication and the guard need of any table.
+/// Checks the requirements that logical replication and Regent's write guard trigger place on a
+/// table.
 fn check_replicability(table: &TableSchema) -> Vec<SchemaFinding> {
     let mut found = Vec::new();
     if !table.relation.has_primary_key {
@@ -305,7 +312,8 @@ fn check_replicability(table: &TableSchema) -> Vec<SchemaFinding> {
     found
 }
 
-/// PostgreSQL applies the other site's rows with an empty search path.
+/// Reports a function that uses an unqualified name, because logical replication applies rows with
+/// an empty `search_path_finding`.
 fn search_path_finding(function: &Pathless) -> SchemaFinding {
     let Pathless { name, word, path } = function;
     let problem = format!(
@@ -325,8 +333,8 @@ fn search_path_finding(function: &Pathless) -> SchemaFinding {
     }
 }
 
-/// Sequences are not replicated, so each site needs numbers of its own. That holds for a shared table too,
-/// because its owner can change.
+/// Checks that the column's sequence gives each site distinct numbers, since sequences are not
+/// replicated. This applies to shared tables too, because the site that writes them can change.
 fn check_sequence(table: &TableSchema, column: &Column, server: &Server) -> Option<SchemaFinding> {
     let name = column.sequence.as_ref().filter(|_| column.increment != Some(SEQUENCE_STRIDE))?;
     let problem =
@@ -362,8 +370,9 @@ fn check_sequence(table: &TableSchema, column: &Column, server: &Server) -> Opti
         }
         Ordering::Greater => String::new(),
     };
-    // Loaded rows can lie above the sequence. Only an index finds the highest one fast enough.
-    // A row near the end of the range is a marker, and must not use the sequence up.
+    // Bulk-loaded rows can have values above the sequence, and only an index finds the highest one
+    // fast enough. A very high value is treated as a sentinel and ignored, so that it does not
+    // exhaust the sequence.
     let leads =
         table.keys.iter().any(|key| key.is_primary && key.columns.first() == Some(&column.name));
     let highest = match leads && matches!(column.type_name.as_str(), "integer" | "bigint") {
@@ -378,7 +387,8 @@ fn check_sequence(table: &TableSchema, column: &Column, server: &Server) -> Opti
         false => "last_value".to_owned(),
     };
     let remainder = if server.is_site { "regent.remainder()" } else { "1" };
-    // ALTER SEQUENCE holds nextval back until the commit, so no number is drawn between the two statements.
+    // `ALTER SEQUENCE` blocks `nextval` until the commit, so no number is taken between the two
+    // statements.
     let statement = format!(
         "BEGIN; ALTER SEQUENCE {name} INCREMENT BY {SEQUENCE_STRIDE}; \
          SELECT setval(tableoid, ({highest} / {SEQUENCE_STRIDE} + 1) * {SEQUENCE_STRIDE} + {remainder}, \

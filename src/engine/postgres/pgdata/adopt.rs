@@ -1,8 +1,8 @@
-//! Adoption: a cluster that was made without Regent gets Regent's roles, settings and access rules.
+//! Adopts an existing PostgreSQL cluster by installing Regent's roles, settings and access rules.
 //!
-//! The roles are made in the server while it still runs, or by a server in single mode. All else
-//! waits for an orderly stop. An adoption must never leave a directory that both Regent and an
-//! operator could start (protocol.md E3). It throws nothing away: what it replaces is kept in
+//! The roles are created in the running server or in single-user mode, and everything else waits
+//! for a clean shutdown. Under the manual start lockout rule (E3), an adoption must not leave a
+//! directory that serves clients when an operator starts it by hand. Replaced files are saved in
 //! `state_dir/adopted`.
 
 use std::collections::BTreeMap;
@@ -26,14 +26,14 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 use crate::postgres::replication::slots;
 
-/// Most clusters checkpoint in seconds; a large one may take minutes.
+/// Time limit for a checkpoint, which may take minutes on a large cluster.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Questions of a server that answers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The ending of an old configuration file, which no server may be started with any more.
+/// Suffix appended to the old configuration file, so that no server can be started with it any
+/// more.
 const OLD_CONFIG_SUFFIX: &str = ".before-regent";
 
-/// Asked with the superuser's rights; one line each.
+/// Queries that run as the superuser and print one `key=value` line per fact.
 const SERVER_FACTS_SQL: &str = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
   ('config_file', 'hba_file', 'ident_file', 'listen_addresses', 'max_wal_senders', 'max_replication_slots');
 SELECT 'superuser=' || rolsuper FROM pg_roles WHERE rolname = current_user;
@@ -43,33 +43,32 @@ SELECT 'slots=' || coalesce(string_agg(slot_name, ', '), '') FROM pg_replication
 SELECT 'standbys=' || coalesce(string_agg(application_name, ', '), '') FROM pg_stat_replication;
 ";
 
-/// What the operator says beside the agent's file.
+/// The operator's options for an adoption, in addition to the agent's config file.
 #[derive(Clone, Debug)]
 pub struct AdoptChoices {
-    /// The superuser that makes Regent's roles.
+    /// The superuser that creates Regent's roles.
     pub superuser: String,
-    /// `postgresql.conf`, where it is not found by itself.
+    /// Path of `postgresql.conf`. `None` means that it is found automatically.
     pub config_file: Option<PathBuf>,
-    /// The present access rules may be replaced by those of the agent's file.
+    /// True if the existing `pg_hba.conf` rules may be replaced by those in the agent's config
+    /// file.
     pub replace_access: bool,
 }
 
-/// A cluster before its adoption.
+/// The result of inspecting a cluster before its adoption.
 #[derive(Clone, Debug)]
 pub struct AdoptionReport {
-    /// Its system identifier.
     pub system_identifier: u64,
-    /// Its major version.
+    /// The cluster's major version.
     pub version: u32,
-    /// The server that runs on it.
+    /// The server running on the data directory, or `None` if it is stopped.
     pub running: Option<RunningServer>,
-    /// Whether it is a standby.
     pub is_standby: bool,
-    /// What speaks against the adoption.
+    /// Problems that prevent the adoption.
     pub obstacles: Vec<String>,
-    /// Settings that Regent sets otherwise, and access rules that go out of force.
+    /// Settings and access rules that the adoption would replace or drop.
     pub replaced: Vec<String>,
-    /// What else is worth knowing.
+    /// Remarks for the operator that do not prevent the adoption.
     pub notes: Vec<String>,
     files: ConfigFilePaths,
 }
@@ -104,7 +103,7 @@ async fn query_server_facts(
     Ok(lines.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
 }
 
-/// Looks at everything that an adoption depends on.
+/// Inspects the data directory, its configuration and any running server, without changing them.
 pub(crate) async fn inspect_cluster(
     options: &PostgresOptions,
     programs: &Programs,
@@ -182,12 +181,12 @@ pub(crate) async fn inspect_cluster(
 }
 
 impl AdoptionReport {
-    /// The configuration that it was started with.
+    /// Returns the path of the cluster's current `postgresql.conf`.
     pub fn config_file(&self) -> PathBuf {
         self.files.config.clone()
     }
 
-    /// What the files say.
+    /// Records the obstacles and notes that follow from the files in the data directory.
     fn check_files(
         &mut self,
         options: &PostgresOptions,
@@ -240,7 +239,8 @@ impl AdoptionReport {
         Ok(())
     }
 
-    /// A standby must not have fewer than its primary had.
+    /// Records an obstacle if the setting `key` exceeds the agent's `max_senders`, because a
+    /// standby must not have a lower value than its primary had.
     fn check_sender_limit(&mut self, options: &PostgresOptions, found: Option<&String>, key: &str) {
         let found = found.and_then(|number| number.parse::<u32>().ok()).unwrap_or(0);
         if found > options.max_senders {
@@ -249,7 +249,7 @@ impl AdoptionReport {
         }
     }
 
-    /// What the server says.
+    /// Records the file paths, obstacles and notes that follow from the running server's replies.
     fn check_server(
         &mut self,
         options: &PostgresOptions,
@@ -298,7 +298,7 @@ impl AdoptionReport {
         }
     }
 
-    /// Settings in force that Regent sets otherwise.
+    /// Records the current settings that Regent would replace, and those that prevent the adoption.
     fn check_settings(
         &mut self,
         options: &PostgresOptions,
@@ -335,7 +335,7 @@ impl AdoptionReport {
         Ok(())
     }
 
-    /// Rules that go out of force, or lose their place.
+    /// Records the `pg_hba.conf` rules that would be dropped, or preceded by other rules.
     fn check_access_rules(
         &mut self,
         options: &PostgresOptions,
@@ -373,7 +373,7 @@ impl AdoptionReport {
     }
 }
 
-/// A connection string may hold a password.
+/// Returns a setting's value for display, hiding secrets such as a password in a connection string.
 fn redacted_value(key: &str, value: &str) -> String {
     match key {
         crate::postgres::config::managed::PRIMARY_CONNINFO => "...".to_owned(),
@@ -381,14 +381,14 @@ fn redacted_value(key: &str, value: &str) -> String {
     }
 }
 
-/// The passwords: those that are there, or new ones.
+/// Returns the passwords in the passfile, creating it with random ones if necessary.
 fn ensure_secrets(options: &PostgresOptions, programs: &Programs) -> Result<Secrets, DiskError> {
     let secrets = passfile::read_if_present(&options.passfile)?.unwrap_or_else(Secrets::random);
     passfile::create(&options.passfile, &secrets, programs.owner)?;
     Ok(secrets)
 }
 
-/// Roles and a checkpoint in the server that runs.
+/// Creates Regent's roles if the running server is a primary, and then runs a checkpoint.
 pub(crate) async fn prepare_running_server(
     options: &PostgresOptions,
     programs: &Programs,
@@ -397,7 +397,8 @@ pub(crate) async fn prepare_running_server(
 ) -> Result<(), RebuildError> {
     let Some(running) = &report.running else { return Ok(()) };
     if !report.is_standby {
-        // The server's log must not show these, and they must not wait for an absent standby.
+        // These statements contain password verifiers and must not be logged. They also must not
+        // wait for an absent standby.
         let quiet = "SET log_statement = 'none';\nSET log_min_duration_statement = -1;\n\
                      SET log_min_error_statement = 'panic';\nSET synchronous_commit = 'local';\n";
         let sql = format!(
@@ -410,7 +411,7 @@ pub(crate) async fn prepare_running_server(
     Ok(())
 }
 
-/// Keeps a file as it was before the first adoption.
+/// Saves a copy of `file` in `state_dir/adopted`, unless an earlier adoption already did.
 fn save_original(
     options: &PostgresOptions,
     programs: &Programs,
@@ -426,7 +427,7 @@ fn save_original(
     durable::write(&kept, &text, programs.owner)
 }
 
-/// The whole of it, for a cluster that was stopped in order.
+/// Adopts a cleanly stopped cluster and returns its new generation ID.
 pub(crate) async fn adopt(
     options: &PostgresOptions,
     programs: &Programs,
@@ -474,10 +475,11 @@ pub(crate) async fn adopt(
     }
     start::write_lockout_config(options, programs)?;
     start::remove_start_options(options)?;
-    // The slots that are there are the operators' own, whatever their names.
+    // Record that Regent owns none of the existing replication slots, whatever their names.
     slots::record_slots(options, &std::collections::BTreeSet::new(), programs.owner)?;
     if !config.starts_with(dir) {
-        // The old file would open what Regent closed, so no start may find it any more (E3).
+        // Move the old file aside for the manual start lockout (E3). A server started with it would
+        // accept clients.
         let mut aside = config.clone().into_os_string();
         aside.push(OLD_CONFIG_SUFFIX);
         // An earlier adoption may have left a file of that name.

@@ -1,6 +1,7 @@
-//! Files that outlive a power cut: written beside, synced, renamed, and the directory synced.
+//! File operations that survive a power failure. A file is written under a temporary name, synced
+//! and renamed, and then its directory is synced.
 //!
-//! When this process is root, what it writes belongs to the server's user.
+//! When this process runs as root, the files that it writes are owned by PostgreSQL's user.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,41 +12,42 @@ use regent_files::{AtomicWrite, Flush};
 
 use crate::error::DiskError;
 
-/// The user and group that own written files; none when this process already is that user.
+/// The uid and gid that own written files. `None` if this process already runs as that user.
 pub(crate) type FileOwner = Option<(u32, u32)>;
 
 fn io_error<'a>(what: &'static str, path: &'a Path) -> impl Fn(io::Error) -> DiskError + 'a {
     move |source| DiskError::Io { what, path: path.to_owned(), source }
 }
 
-/// The directory a path is in.
+/// Returns the parent directory of `path`, or `/` if it has none.
 pub(crate) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or_else(|| Path::new("/"))
 }
 
-/// Makes the names in a directory survive.
+/// Syncs a directory, so that its entries survive a power failure.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), DiskError> {
     File::open(dir).and_then(|d| d.sync_all()).map_err(io_error("sync", dir))
 }
 
-/// Replaces a file's whole content, readable by its owner alone; the new one is there when this
-/// returns. After an error or a power cut the file is the old one or the new one.
+/// Atomically and durably replaces a file, which only its owner can read. After an error or a power
+/// failure, the file has either the old or the new content.
 pub(crate) fn write(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {
     write_atomic(path, text, owner)?;
     sync_dir(parent(path))
 }
 
-/// As [`write`], but which of the two it is after a power cut is open until [`sync`].
+/// Atomically replaces a file without syncing its directory. Until [`sync`] is called, a power
+/// failure may restore the old content.
 pub(crate) fn write_atomic(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {
     replace(path, &encode(text), owner, Flush::Content)
 }
 
-/// As [`write_whole`] without a flush: after a power cut it may be empty, too.
+/// Atomically replaces a file without any fsync, so the file may be empty after a power failure.
 pub(crate) fn write_unsynced(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {
     replace(path, &encode(text), owner, Flush::Nothing)
 }
 
-/// Replaces a file by these bytes, readable by its owner alone.
+/// Atomically replaces a file with `bytes`. Only its owner can read it.
 pub(crate) fn replace(
     path: &Path,
     bytes: &[u8],
@@ -57,13 +59,14 @@ pub(crate) fn replace(
         .map_err(io_error("write", path))
 }
 
-/// Makes what [`write_whole`] or [`write_unsynced`] put there survive.
+/// Syncs a file and its directory, which makes an earlier [`write_atomic`] or [`write_unsynced`]
+/// durable.
 pub(crate) fn sync(path: &Path) -> Result<(), DiskError> {
     File::open(path).and_then(|file| file.sync_all()).map_err(io_error("sync", path))?;
     sync_dir(parent(path))
 }
 
-/// As [`write`], unless the file has that content already.
+/// Durably replaces a file, unless it already has this content.
 pub(crate) fn write_if_changed(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {
     match fs::read(path) {
         Ok(now) if now == encode(text) => Ok(()),
@@ -71,17 +74,19 @@ pub(crate) fn write_if_changed(path: &Path, text: &str, owner: FileOwner) -> Res
     }
 }
 
-/// Stands for the byte 0 of a text that is not UTF-8: the last private characters of Unicode.
+/// First of the 256 code points, at the end of Unicode's private use area, that represent bytes
+/// that are not valid UTF-8.
 const RAW_BYTE_BASE: u32 = 0x10_FF00;
 
-/// Bytes as text. A configuration may be in Latin-1, and must keep each byte when it is written
-/// back: bytes that are not UTF-8 become private characters, which [`encode`] turns back.
+/// Converts bytes to text losslessly, because a configuration file may be in Latin-1. Bytes that
+/// are not UTF-8 become private use characters, which [`encode`] converts back.
 fn decode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         let foreign = |byte: &u8| char::from_u32(RAW_BYTE_BASE + u32::from(*byte));
         for char in chunk.valid().chars() {
-            // A private character of the file itself must not be taken for a byte later.
+            // Escape private use characters that are really in the file, so that they are not
+            // mistaken for raw bytes later.
             match u32::from(char) < RAW_BYTE_BASE {
                 true => text.push(char),
                 false => {
@@ -105,7 +110,7 @@ fn encode(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// The text of a file; none when there is no such file.
+/// Reads a file as text. Returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, DiskError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(decode(&bytes))),
@@ -123,7 +128,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Makes a directory and its missing parents, each for its owner alone.
+/// Creates a directory and its missing parents with mode 700.
 pub(crate) fn make_dir(dir: &Path, owner: FileOwner) -> Result<(), DiskError> {
     if dir.is_dir() {
         return Ok(());
@@ -141,7 +146,8 @@ pub(crate) fn make_dir(dir: &Path, owner: FileOwner) -> Result<(), DiskError> {
     sync_dir(parent(dir))
 }
 
-/// Gives a directory of root to `owner`. It follows no link, because that user may have made the link.
+/// Transfers a directory owned by root to `owner`. Symbolic links are not followed, because that
+/// user may have created them.
 pub(crate) fn chown_root_dir(dir: &Path, owner: FileOwner) -> Result<(), DiskError> {
     let is_roots = || fs::symlink_metadata(dir).is_ok_and(|it| it.is_dir() && it.uid() == 0);
     let Some((uid, gid)) = owner.filter(|_| is_roots()) else { return Ok(()) };
@@ -149,7 +155,7 @@ pub(crate) fn chown_root_dir(dir: &Path, owner: FileOwner) -> Result<(), DiskErr
         .map_err(io_error("change the owner of", dir))
 }
 
-/// Where a link leads. A relative link counts from its own directory.
+/// Returns the target of a symbolic link, resolving a relative target against the link's directory.
 pub(crate) fn link_target(link: &Path) -> Option<std::path::PathBuf> {
     let target = fs::read_link(link).ok()?;
     if target.is_absolute() {
@@ -159,7 +165,7 @@ pub(crate) fn link_target(link: &Path) -> Option<std::path::PathBuf> {
     Some(whole.canonicalize().unwrap_or(whole))
 }
 
-/// The names in a directory; none when there is no such directory.
+/// Returns the sorted entry names of a directory, or an empty list if it does not exist.
 pub(crate) fn list_dir(dir: &Path) -> Result<Vec<String>, DiskError> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -175,7 +181,7 @@ pub(crate) fn list_dir(dir: &Path) -> Result<Vec<String>, DiskError> {
     Ok(names)
 }
 
-/// Copies a file, synced.
+/// Copies a file, syncs the copy, and returns its size in bytes.
 pub(crate) fn copy(from: &Path, to: &Path, owner: FileOwner) -> Result<u64, DiskError> {
     let put = || {
         let bytes = fs::copy(from, to)?;

@@ -1,7 +1,8 @@
-//! The first copy of a cluster: initdb, Regent's roles and tables, and nothing of it left open.
+//! Creates a new cluster: runs `initdb`, creates Regent's roles and tables, and leaves the
+//! directory configured to reject clients.
 //!
-//! The roles are made by a server in single mode, which listens nowhere; passwords reach it as SCRAM
-//! verifiers on its standard input, never as arguments.
+//! The roles are created in single-user mode, which listens nowhere. Passwords are passed as SCRAM
+//! verifiers on standard input, never as arguments.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -24,25 +25,26 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 use crate::postgres::wal::checkpoint;
 
-/// Of WAL. A promotion copies a whole segment before it ends, and a standby that comes to a new
-/// primary streams its segment from the beginning before it acknowledges anything: clients wait for
-/// both. With 16 MiB, the usual size, that is four times as much.
+/// Selects 4 MiB WAL segments instead of the usual 16 MiB, to shorten failovers. Clients wait while
+/// a promotion copies a whole segment, and while a standby streams that segment from its beginning
+/// before it acknowledges anything.
 const WAL_SEGMENT_SIZE_ARG: &str = "--wal-segsize=4";
-/// What the marker says during an init.
+/// Content of the marker file while a cluster is being initialized.
 const INIT_MARKER: &str = "init";
-/// initdb syncs some 50 MB.
+/// Time limit for `initdb`, which syncs about 50 MB, and for a run in single-user mode.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Whatever the site has made of these for the superuser or the database.
+/// Resets the settings that an installation may have changed for the superuser or the database.
 const RESET_SETTINGS_SQL: &str = "SET search_path = pg_catalog;\nSET default_transaction_read_only = off;\n\
      SET default_transaction_isolation = 'read committed';\nSET default_tablespace = '';\n\
      SET standard_conforming_strings = on;\nSET role = none;\n";
-/// Single mode gives a new cluster's objects numbers below 16384, as if they were PostgreSQL's own.
-/// `pg_upgrade` keeps the numbers, and they then collide with those of the new version.
+/// Advances the OID counter to 16384. Single-user mode would otherwise assign OIDs from
+/// PostgreSQL's own range, and `pg_upgrade` preserves them, so they would collide with the new
+/// version's.
 const SKIP_SYSTEM_OIDS_SQL: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_class_oid_index') < 16384 \
      LOOP END LOOP; END $$;\n";
-/// Settings that only a superuser may change, and that a session of Regent's cannot set for itself: what
-/// could refuse its login, hide what it looks for, or translate what it logs.
+/// Superuser-only settings that are fixed on Regent's roles, because their sessions cannot set
+/// them. Other values could block a login, hide session activity or translate log messages.
 const ROLE_SETTINGS: [(&str, &str); 4] = [
     ("session_preload_libraries", libraries::ROLE_PRELOAD_LIBRARY),
     ("session_replication_role", "origin"),
@@ -50,9 +52,9 @@ const ROLE_SETTINGS: [(&str, &str); 4] = [
     ("lc_messages", "C"),
 ];
 
-/// SQL with one statement a line: single mode ends a statement at a line break. It may be repeated:
-/// a role that exists has exactly these rights afterwards. It fails if the schema `regent` belongs
-/// to another role.
+/// Returns the idempotent SQL that creates Regent's roles, privileges and tables. It has one
+/// statement per line, as single-user mode requires. The SQL fails if another role owns the schema
+/// `regent`.
 pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
     const DENIED_ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOBYPASSRLS";
     let login = |role: &str, with: &str, secret: &Secret| {
@@ -64,7 +66,7 @@ pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
                 "ALTER ROLE {role} LOGIN {with} {DENIED_ATTRIBUTES} CONNECTION LIMIT -1 VALID UNTIL 'infinity' \
                  PASSWORD '{password}';\n"
             );
-        // Event triggers may refuse a login since then.
+        // From version 17 on, an event trigger can reject a login.
         let events = (version >= 17).then_some(("event_triggers", "off"));
         for (key, value) in ROLE_SETTINGS.into_iter().chain(events) {
             sql += &format!("ALTER ROLE {role} IN DATABASE postgres SET {key} = '{value}';\n");
@@ -116,7 +118,7 @@ pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
     sql
 }
 
-/// Runs statements on a directory that no server uses.
+/// Runs SQL in single-user mode. No server may be using the directory.
 async fn run_single_user(
     options: &PostgresOptions,
     programs: &Programs,
@@ -125,15 +127,15 @@ async fn run_single_user(
     run_single_user_with(options, programs, None, sql).await
 }
 
-/// The same, with a configuration that lies outside of the directory.
+/// Runs SQL in single-user mode, optionally with a configuration file outside the data directory.
 pub(crate) async fn run_single_user_with(
     options: &PostgresOptions,
     programs: &Programs,
     config: Option<&Path>,
     sql: &str,
 ) -> Result<(), RebuildError> {
-    // No standby acknowledges in single mode, and the names on disk match none. So no commit may
-    // wait for a standby.
+    // Commits must not wait for a synchronous standby, because none can connect in single-user mode
+    // and the configured names match none.
     let own = ["exit_on_error=on", "synchronous_commit=local"].map(str::to_owned);
     let config = config.map(|path| format!("config_file={}", path.display()));
     let settings: Vec<_> = link::assignments(programs.version).chain(own).chain(config).collect();
@@ -155,21 +157,21 @@ fn refuse_in_use(dir: &Path) -> Result<(), RebuildError> {
     }
 }
 
-/// The users that a new cluster gets beside Regent's roles.
+/// The users that a new cluster gets in addition to Regent's roles.
 #[derive(Debug, Default)]
 pub struct InitialUsers {
     /// An application's user, its password, and its database.
     pub app: Option<(String, Secret, String)>,
-    /// A superuser for people, and its password.
+    /// Name and password of a superuser for administrators.
     pub admin: Option<(String, Secret)>,
 }
 
 impl PostgresOptions {
-    /// Removes the files of an interrupted init. If the data directory is then empty, returns a lock that
-    /// keeps other callers from removing the next init's files.
+    /// Removes the files of an interrupted initialization. If the data directory is then empty,
+    /// returns a lock that keeps other callers from removing the next initialization's files.
     ///
     /// # Errors
-    /// Another init runs, or the disk refuses.
+    /// Fails if another initialization or a server is running, or on a disk error.
     pub fn clear_for_init(&self) -> Result<Option<File>, RebuildError> {
         let dir = &self.data_dir;
         let is_free = || -> Result<bool, DiskError> {
@@ -212,7 +214,7 @@ impl PostgresOptions {
     }
 }
 
-/// Makes the cluster and everything that Regent needs in it.
+/// Creates a cluster with Regent's roles and the initial users, and returns its generation ID.
 pub(crate) async fn init(
     options: &PostgresOptions,
     programs: &Programs,
@@ -226,7 +228,8 @@ pub(crate) async fn init(
     loopback::check_port_free(options).await?;
     passfile::create(&options.passfile, secrets, programs.owner)?;
     durable::make_dir(dir, programs.owner)?;
-    // Rebuilt from nothing after an interruption: no half of a cluster is ever adopted.
+    // The marker makes an interrupted initialization start over, so that a partial cluster is never
+    // used.
     marker::begin(options, INIT_MARKER, programs.owner)?;
     // The superuser gets no password, and initdb's own access rules refuse every login.
     let args = ["-k", "-U", "postgres", "-A", "reject", "-E", "UTF8"];
@@ -274,8 +277,7 @@ pub(crate) async fn create_admin(
     run_single_user(options, programs, &sql).await
 }
 
-/// Makes a role that may log in, and a database that it owns. Only before the first start, or
-/// whenever no server runs on the directory.
+/// Creates a login role and a database that it owns. No server may be running on the directory.
 pub(crate) async fn create_app(
     options: &PostgresOptions,
     programs: &Programs,

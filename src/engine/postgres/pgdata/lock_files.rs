@@ -1,8 +1,9 @@
 //! Removes the lock files of a server that died in a container.
 //!
-//! PostgreSQL takes a lock file for valid if any process or thread of its user has the pid in it. Each
-//! container counts its pids from 1, so the keeper or the agent often has that number, and keeps it.
-//! PostgreSQL still finds processes of the old server by their shared memory.
+//! PostgreSQL considers a lock file valid if any process or thread of its user has the recorded
+//! pid. Each container numbers its pids from 1, so Regent's long-running supervisor or agent often
+//! has that pid. PostgreSQL still detects surviving processes of the old server through shared
+//! memory.
 
 use std::path::Path;
 
@@ -11,12 +12,14 @@ use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
 use crate::procfs;
 
-/// Before a server or `pg_rewind` starts on `data_dir`. Does nothing on a host.
+/// Removes a stale `postmaster.pid` before a server or `pg_rewind` starts on `data_dir`. Does
+/// nothing outside a container.
 pub(crate) fn remove_stale_pid_file(data_dir: &Path) -> Result<(), DiskError> {
     remove_if_stale(&data_dir.join("postmaster.pid"), data_dir)
 }
 
-/// Before the start of the instance's server, which also locks its socket.
+/// Removes a stale `postmaster.pid` and a stale socket lock file before the instance's server
+/// starts.
 pub(crate) fn remove_stale_locks(options: &PostgresOptions) -> Result<(), DiskError> {
     if let Some(sockets) = &options.socket_dir {
         remove_if_stale(

@@ -1,6 +1,8 @@
-//! Two marks about a data directory: that a rebuild was begun and not ended, and which copy it is.
+//! Two marker files for a data directory: one records an unfinished rebuild, and the other holds
+//! the generation ID that identifies this copy of the data.
 //!
-//! The first lies outside the directory, because a rewind removes there whatever the source lacks.
+//! The first is stored outside the data directory, because `pg_rewind` removes files that the
+//! source does not have.
 
 use std::path::PathBuf;
 
@@ -9,14 +11,14 @@ use crate::error::DiskError;
 use crate::facts::GenerationId;
 use crate::postgres::options::PostgresOptions;
 
-/// The file that names a copy.
+/// Name of the file that holds the generation ID, which identifies this copy of the data.
 pub(crate) const GENERATION_FILE: &str = "regent.generation";
 
 fn incomplete_marker_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("regent.incomplete")
 }
 
-/// Says that `what` begins; on disk before it does.
+/// Durably records that the operation `what` is about to modify the data directory.
 pub(crate) fn begin(
     options: &PostgresOptions,
     what: &str,
@@ -26,12 +28,12 @@ pub(crate) fn begin(
     durable::write(&incomplete_marker_path(options), &format!("{what}\n"), owner)
 }
 
-/// Says that it ended well.
+/// Removes the marker after the operation has succeeded.
 pub(crate) fn end(options: &PostgresOptions) -> Result<(), DiskError> {
     durable::remove(&incomplete_marker_path(options))
 }
 
-/// What was begun and not ended.
+/// Returns the name of the operation that began but did not finish, if any.
 pub(crate) fn interrupted(options: &PostgresOptions) -> Result<Option<String>, DiskError> {
     Ok(durable::read(&incomplete_marker_path(options))?.map(|text| text.trim().to_owned()))
 }
@@ -40,7 +42,7 @@ fn generation_file(data_dir: &std::path::Path) -> PathBuf {
     data_dir.join(GENERATION_FILE)
 }
 
-/// Gives the copy in `data_dir` a new identity.
+/// Assigns a new random generation ID to the data in `data_dir`.
 pub(crate) fn new_generation(
     data_dir: &std::path::Path,
     owner: FileOwner,
@@ -50,7 +52,8 @@ pub(crate) fn new_generation(
     Ok(id)
 }
 
-/// The identity of the copy in `data_dir`.
+/// Reads the generation ID of the data in `data_dir`. Returns `None` if Regent has not assigned
+/// one.
 pub(crate) fn generation(data_dir: &std::path::Path) -> Result<Option<GenerationId>, DiskError> {
     let path = generation_file(data_dir);
     let Some(text) = durable::read(&path)? else { return Ok(None) };

@@ -1,4 +1,5 @@
-//! The data directory while no server runs on it.
+//! Operations on a stopped server's data directory: creating, adopting, inspecting, rewinding and
+//! releasing it, and preparing it for a start.
 
 pub(super) mod adopt;
 pub(super) mod durable;

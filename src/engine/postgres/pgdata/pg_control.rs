@@ -1,4 +1,5 @@
-//! The control file, through `pg_controldata`, and what else lies in a data directory.
+//! Inspects a data directory: its control file (through `pg_controldata`), its version and
+//! permissions, and whether a server is running on it.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -15,10 +16,10 @@ use crate::postgres::programs::{Programs, QUICK_COMMAND_TIMEOUT};
 use crate::postgres::wal::interrupted_promotion;
 use crate::procfs;
 
-/// Permissions that the server accepts: only its own user may read, or its group as well.
+/// Data directory modes that PostgreSQL accepts.
 const ALLOWED_MODES: [u32; 2] = [0o700, 0o750];
 
-/// The version that the data is of; none when there is no cluster.
+/// Reads the major version from `PG_VERSION`. Returns `None` if there is no cluster.
 pub(crate) fn data_version(data_dir: &Path) -> Result<Option<u32>, DiskError> {
     let path = data_dir.join("PG_VERSION");
     let Some(text) = durable::read(&path)? else { return Ok(None) };
@@ -28,7 +29,8 @@ pub(crate) fn data_version(data_dir: &Path) -> Result<Option<u32>, DiskError> {
         .map_err(|_| DiskError::Unreadable { what: "the PostgreSQL version".to_owned(), path })
 }
 
-/// What lies in the directory.
+/// Classifies the data directory as empty, unsafe, left by an interrupted operation, another
+/// cluster's, or a usable cluster.
 pub(crate) async fn discover(
     options: &PostgresOptions,
     programs: &Programs,
@@ -57,7 +59,8 @@ pub(crate) async fn discover(
     Ok(DataDirInspection::Cluster(Box::new(cluster)))
 }
 
-/// Why the server would refuse the owner or the mode of a directory. The text follows the directory's name.
+/// Returns the reason why PostgreSQL would reject the directory's owner or mode, worded to follow
+/// the directory's name in a message.
 pub(crate) fn permission_problem(
     dir: &Path,
     owner: durable::FileOwner,
@@ -75,7 +78,7 @@ pub(crate) fn permission_problem(
     })
 }
 
-/// The lines of the control file.
+/// Returns the output of `pg_controldata` as a map from label to value.
 pub(crate) async fn fields(
     dir: &Path,
     programs: &Programs,
@@ -89,7 +92,8 @@ pub(crate) async fn fields(
     Ok(lines.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned())).collect())
 }
 
-/// The control file of a cluster.
+/// Reads and parses the control file. A finished promotion is reported as "in production" even if
+/// the file does not show it yet.
 pub(crate) async fn read(dir: &Path, programs: &Programs) -> Result<Cluster, DiskError> {
     let fields = fields(dir, programs).await?;
     let version = data_version(dir)?.unwrap_or(programs.version);
@@ -133,18 +137,19 @@ fn parse(fields: &HashMap<String, String>, dir: &Path, version: u32) -> Result<C
     })
 }
 
-/// A server that runs on a directory, as its pid file tells it.
+/// A running server, as described by its `postmaster.pid`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningServer {
-    /// Its first process.
+    /// Process ID of the postmaster.
     pub pid: i32,
-    /// Where it listens on TCP.
     pub port: u16,
-    /// Directory of its socket, or an address that it listens on; empty: neither.
+    /// The server's socket directory, or else an address that it listens on. Empty if it has
+    /// neither.
     pub host: String,
 }
 
-/// The server that runs on the directory: not only a pid file, but the process that works in there.
+/// Returns the server in `postmaster.pid`, if that process is alive and has `dir` as its working
+/// directory.
 pub(crate) fn running_server(dir: &Path) -> Result<Option<RunningServer>, DiskError> {
     let text = durable::read(&dir.join("postmaster.pid"))?.unwrap_or_default();
     let lines: Vec<_> = text.lines().map(str::trim).collect();
@@ -158,19 +163,21 @@ pub(crate) fn running_server(dir: &Path) -> Result<Option<RunningServer>, DiskEr
     Ok(Some(RunningServer { pid, port: line(3).parse().unwrap_or(0), host: host.to_owned() }))
 }
 
-/// Whether a server with this pid works in `dir`, in the agent's PID namespace or in the server's container.
+/// True if a server with this pid runs on `dir`, in the agent's PID namespace or in the server's
+/// container.
 pub(crate) fn runs_in_any_namespace(pid: i32, dir: &Path) -> bool {
     runs_in_own_namespace(pid, dir)
         || procfs::is_in_other_container() && is_server_on_dir(&procfs::root(), pid, dir)
 }
 
-/// The same in the agent's PID namespace alone. Only such a pid may get a signal.
+/// True if a server with this pid runs on `dir` in the agent's own PID namespace. Only such a pid
+/// may be signalled.
 pub(crate) fn runs_in_own_namespace(pid: i32, dir: &Path) -> bool {
     is_server_on_dir("/proc", pid, dir)
 }
 
-/// Whether that process is a server whose working directory this is. One that may not be looked
-/// at counts as one.
+/// True if `pid` is a PostgreSQL process whose working directory is `dir`, or cannot be read for
+/// lack of permission.
 fn is_server_on_dir(proc: &str, pid: i32, dir: &Path) -> bool {
     let process = Path::new(proc).join(pid.to_string());
     let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
@@ -184,13 +191,14 @@ fn is_server_on_dir(proc: &str, pid: i32, dir: &Path) -> bool {
     }
 }
 
-/// The process that `postmaster.pid` names.
+/// Returns the pid in `postmaster.pid`, whether or not that process is alive.
 pub(crate) fn pid_file(dir: &Path) -> Result<Option<i32>, DiskError> {
     let text = durable::read(&dir.join("postmaster.pid"))?;
     Ok(text.and_then(|text| text.lines().next()?.trim().parse().ok()))
 }
 
-/// Whether the server of this directory has written that it takes sessions.
+/// True if `postmaster.pid` has the status `ready`, which means that the server accepts
+/// connections.
 pub(crate) fn has_ready_status(dir: &Path) -> Result<bool, DiskError> {
     let text = durable::read(&dir.join("postmaster.pid"))?.unwrap_or_default();
     Ok(text.lines().nth(7).is_some_and(|status| status.trim() == "ready"))

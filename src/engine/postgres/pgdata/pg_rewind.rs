@@ -1,9 +1,10 @@
-//! Making a diverged directory follow another timeline, without losing what only it had.
+//! Rewinds a diverged data directory so that it can follow another timeline, and saves the WAL that
+//! the rewind discards.
 //!
-//! First this copies the directory's own WAL from the point where the histories part, and lists the
-//! commits in it. Only then it runs `pg_rewind`. An interrupted rewind leaves files of two
-//! instances. So a mark outside of the directory says that it is unusable, from before the first
-//! write until it is closed again.
+//! The commits after the fork point are listed and their WAL is copied before `pg_rewind` runs. An
+//! interrupted rewind leaves a mix of two instances' files. So a marker outside the directory
+//! declares it unusable from before the first write until it is again configured as a standby that
+//! rejects clients.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -31,21 +32,21 @@ use crate::postgres::programs::Programs;
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 use crate::postgres::wal::{checkpoint, pg_wal, switch_wal, waldump};
 
-/// A rewind reads and writes what changed, at worst the whole cluster; beyond this it hangs.
+/// Time after which `pg_rewind` is considered hung. At worst it has to copy the whole cluster.
 const REWIND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A checkpoint at the source writes what is dirty there.
+/// Time limit for the checkpoint on the source, which has to write all dirty buffers.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Where this directory's WAL parts from a source's line.
+/// Describes where the local WAL diverges from a source's timeline history.
 pub(crate) struct Divergence {
     pub cluster: Cluster,
     pub history: TimelineHistory,
     pub wal_end: Lsn,
-    /// None when they share no timeline.
+    /// LSN at which the histories diverge. `None` if they share no timeline.
     pub fork_lsn: Option<Lsn>,
 }
 
-/// Compares the WAL on disk with the line of a source.
+/// Compares the local WAL with a source's timeline and its history file.
 pub(crate) async fn find_divergence(
     options: &PostgresOptions,
     programs: &Programs,
@@ -59,7 +60,8 @@ pub(crate) async fn find_divergence(
     Ok(Divergence { cluster, history: line, wal_end, fork_lsn })
 }
 
-/// How the directory relates to what a source writes.
+/// Determines whether the local data can follow `source`, has diverged, needs WAL that is gone, or
+/// belongs to another cluster.
 pub(crate) async fn compare(
     pg: &Postgres,
     source: &SourceTimeline,
@@ -80,7 +82,8 @@ pub(crate) async fn compare(
     {
         *pg.ended_at_fork.lock() = Some(fork);
     }
-    // A stream begins with the segment that the end lies in. An archive may have what is gone.
+    // Streaming starts at the segment that contains the local WAL end. An archive may still have
+    // segments that the source has removed.
     let needed = pg_wal::segment_number(divergence.wal_end, divergence.cluster.segment_bytes);
     if options.restore_command.is_none() && source.oldest_segment > needed {
         return Ok(TimelineRelation::WalGone { from: divergence.wal_end });
@@ -116,7 +119,8 @@ fn successor_at(source: &TimelineHistory, at: Lsn) -> Option<u32> {
     forks.map(|(_, successor)| successor).max()
 }
 
-/// Copies the WAL from `from` on into a directory of its own, up to the limit.
+/// Copies the WAL starting at `from` into a new directory under `state_dir/orphaned`. Returns that
+/// directory, and whether `orphaned_max_bytes` cut the copy short.
 pub(crate) fn save_orphaned_wal(
     options: &PostgresOptions,
     programs: &Programs,
@@ -154,7 +158,8 @@ pub(crate) fn save_orphaned_wal(
     Ok((into, false))
 }
 
-/// A rewind makes no tablespaces: it would write through links to where the source has them.
+/// Fails if the source has a tablespace that is missing here. `pg_rewind` does not create
+/// tablespaces, and would write through links to the source's paths.
 async fn refuse_new_tablespaces(
     options: &PostgresOptions,
     link: &SqlSession,
@@ -177,8 +182,8 @@ async fn refuse_new_tablespaces(
     }
 }
 
-/// Has the source write a checkpoint: a rewind below version 16 reads the source's timeline from its
-/// control file, which right after a promotion still has the old one.
+/// Runs a checkpoint on the source. Below version 16, `pg_rewind` reads the source's timeline from
+/// the control file, which still has the old one right after a promotion.
 async fn checkpoint_source(
     options: &PostgresOptions,
     programs: &Programs,
@@ -201,8 +206,8 @@ async fn checkpoint_source(
     }
 }
 
-/// The canary's table, as WAL records name it. A table that was rewritten can have another file on each
-/// timeline, so it gets no name.
+/// Returns the file identifier of `regent.canary` as it appears in WAL records. Returns `None` if
+/// the table was rewritten, because its file may then differ between timelines.
 async fn canary_file(source: SqlSession) -> Option<String> {
     let sql = "SELECT concat_ws('/', d.dattablespace, d.oid, c.oid) AS file \
                FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, pg_database d \
@@ -212,7 +217,8 @@ async fn canary_file(source: SqlSession) -> Option<String> {
     get(&source.row("find the file of the table regent.canary", sql, by).await.ok()?, "file").ok()
 }
 
-/// `pg_rewind` removes what its source lacks. Beside kept data, it gets a directory of its own.
+/// Runs `pg_rewind`, which removes files that its source lacks. If the data directory also holds
+/// data retained by a cutover, the cluster is moved into a subdirectory for the run.
 async fn run(pg: &Postgres, source: &SourceServer) -> Result<(), RebuildError> {
     let (dir, stem) = (&pg.options.data_dir, paths::cutover_base_path(&pg.options.data_dir));
     if stem == *dir || durable::list_dir(durable::parent(&stem))?.is_empty() {
@@ -252,7 +258,8 @@ async fn run_in(pg: &Postgres, source: &SourceServer, dir: &Path) -> Result<(), 
     if ended.ok { Ok(()) } else { Err(ended.failure("pg_rewind").into()) }
 }
 
-/// Reports the count before the rewind changes a file, because an interrupted rewind cannot count again.
+/// Reports the number of discarded commits before the rewind changes any file, because they cannot
+/// be counted again after an interruption.
 fn report_discarded_commits(pg: &Postgres, lost: &LostTransactions, source: &TimelineHistory) {
     let timeline = successor_at(source, lost.from).unwrap_or(0);
     let kept_in = lost.kept_in.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
@@ -273,7 +280,8 @@ fn report_discarded_commits(pg: &Postgres, lost: &LostTransactions, source: &Tim
     *pg.discarded.lock() = Some((discarded, Instant::now()));
 }
 
-/// The whole of it.
+/// Saves the diverged WAL and rewinds the data directory to `source`. Returns the new generation ID
+/// and the discarded transactions.
 pub(crate) async fn rewind(
     pg: &Postgres,
     source: &SourceServer,
@@ -291,7 +299,8 @@ pub(crate) async fn rewind(
         ));
     };
     if from < divergence.wal_end && divergence.history.timeline == timeline {
-        // It would compare the numbers, find nothing to do, and leave files of two instances.
+        // `pg_rewind` would see equal timeline numbers and do nothing, leaving a mix of two
+        // instances' data.
         let why =
             format!("this instance and the source each created their own timeline {timeline}");
         return Err(RebuildError::CannotRewind(why));
@@ -322,21 +331,24 @@ pub(crate) async fn rewind(
         report_discarded_commits(pg, &lost, &TimelineHistory::parse(timeline, history));
     }
     host_files::save_if_valid(pg).await?;
-    // A clone leaves such files where they are.
+    // If files cannot be moved aside, report that a rewind is impossible. A clone leaves such files
+    // in place.
     let aside = pg.modify_files(|o, p| owned::move_unrecognized_aside(o, p.owner)).await;
     let aside = aside.map_err(|error| RebuildError::CannotRewind(error.to_string()))?;
     pg.modify_files(|o, p| {
         super::lock_files::remove_stale_pid_file(&o.data_dir)?;
         marker::begin(o, "rewind", p.owner)?;
-        // A crashed directory is recovered by a server in single mode first, which refuses to be a
-        // standby. The mark keeps the agent from starting it meanwhile, and on disk it is closed.
+        // `pg_rewind` first recovers a crashed directory in single-user mode, which refuses to run
+        // with `standby.signal`. Meanwhile the marker keeps the agent from starting the server, and
+        // the configuration on disk rejects clients.
         durable::remove(&o.data_dir.join("standby.signal"))
     })
     .await?;
     run(pg, source).await?;
-    // `pg_rewind` has recovered the crashed directory on the timeline of its control file, and has written a
-    // checkpoint there. If the WAL had left that timeline before the source did, the program finds nothing to
-    // do. The checkpoint is then in no history, and the server could never start.
+    // `pg_rewind` has recovered the crashed directory on the timeline in its control file, and has
+    // written a checkpoint there. If the WAL had left that timeline before the source did,
+    // `pg_rewind` finds nothing to do. The checkpoint then belongs to no history, and the server
+    // could never start.
     if must_change && !options.data_dir.join("backup_label").exists() {
         let why = "this instance's WAL is on a different timeline than pg_control records";
         return Err(RebuildError::CannotRewind(why.to_owned()));
@@ -356,7 +368,8 @@ pub(crate) async fn rewind(
     Ok((generation, lost))
 }
 
-/// After files of another instance were copied: closed, a standby, a new generation.
+/// Configures data copied from another instance as a standby that rejects clients, and assigns a
+/// new generation ID.
 pub(crate) fn finalize_copy(
     options: &PostgresOptions,
     programs: &Programs,

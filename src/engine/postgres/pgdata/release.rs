@@ -1,9 +1,8 @@
-//! Release: a closed directory of Regent's becomes an ordinary one. It has its own settings and
-//! access rules, and any operator can start it.
+//! Turns a data directory managed by Regent into an ordinary one that an operator can start.
 //!
-//! Call this only when no server runs there, and no instance of the service can be granted the
-//! primary's role any more. What clients and standbys need stays: the declared settings, addresses,
-//! access, the upstream and its password file.
+//! Call this only when no server is running on it and no instance of the service can become primary
+//! any more. The declared settings, listen addresses, access rules, upstream and password file are
+//! preserved.
 
 use std::path::Path;
 
@@ -20,7 +19,8 @@ use crate::postgres::programs::Programs;
 
 const RELEASED_SECTION_HEADER: &str =
     "# --- left by Regent, which does not manage this cluster any more ---";
-/// What the cluster would lack without its managed file.
+/// Settings that are copied from Regent's managed file into `postgresql.conf`, because the cluster
+/// still needs them.
 const PRESERVED_SETTINGS: [&str; 16] = [
     "port",
     "wal_level",
@@ -39,11 +39,13 @@ const PRESERVED_SETTINGS: [&str; 16] = [
     managed::RESTORE_COMMAND,
     "recovery_target_timeline",
 ];
-/// Of Regent's own files: last the one by which a directory is known as its.
+/// Regent's files, in the order of removal. The generation file is last, because it marks the
+/// directory as managed.
 const REGENT_FILES: [&str; 4] =
     [REGENT_CONF_FILE, ACTIVE_HBA_FILE, standby_minimums::LAST_GOOD_FILE, "regent.generation"];
 
-/// The whole of it. May be repeated.
+/// Moves the managed settings and access rules into the ordinary files, and removes Regent's files.
+/// Safe to repeat.
 pub(crate) fn release(options: &PostgresOptions, programs: &Programs) -> Result<(), RebuildError> {
     let dir = &options.data_dir;
     if let Some(running) = pg_control::running_server(dir)? {
@@ -51,7 +53,7 @@ pub(crate) fn release(options: &PostgresOptions, programs: &Programs) -> Result<
     }
     let managed = ManagedSettings::load(dir, programs.owner)?;
     if managed.get("port").is_empty() {
-        // Its settings were taken over by an earlier try.
+        // An earlier attempt has already moved the settings.
         return Ok(remove_regent_files(dir)?);
     }
     let path = dir.join("postgresql.conf");
@@ -102,7 +104,8 @@ pub(crate) fn release(options: &PostgresOptions, programs: &Programs) -> Result<
     Ok(remove_regent_files(dir)?)
 }
 
-/// No agent raises the settings of a released standby at its start, so its file gets what its WAL demands.
+/// Appends to `postgresql.conf` the minimum settings that a standby's WAL requires, because no
+/// agent will raise them at startup any more.
 pub(crate) async fn raise_minimums(
     options: &PostgresOptions,
     programs: &Programs,

@@ -1,4 +1,5 @@
-//! What only an operator's verb does to a data directory.
+//! Operations on a data directory that only an operator's command triggers, such as initialization,
+//! adoption and release.
 
 use std::path::Path;
 
@@ -14,10 +15,11 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::{AdoptChoices, AdoptionReport, RunningServer};
 
 impl Postgres {
-    /// Like [`Postgres::init`]. The directory counts as interrupted until it has these users too.
+    /// Creates a cluster like [`Postgres::init`], with additional users. The initialization counts
+    /// as unfinished until these users exist.
     ///
     /// # Errors
-    /// When the directory is not empty, or a program fails.
+    /// Fails if the directory is not empty or a program fails.
     pub async fn init_with_users(
         &self,
         secrets: &Secrets,
@@ -26,21 +28,23 @@ impl Postgres {
         initdb::init(&self.options, self.programs(), secrets, users).await
     }
 
-    /// Makes the passfile a private copy of `source`, and returns the passwords of Regent's roles.
+    /// Replaces the passfile with a private copy of `source`, and returns the passwords of Regent's
+    /// roles.
     ///
     /// # Errors
-    /// When `source` lacks one of them, or the disk refuses. The passfile then stays.
+    /// Fails if `source` lacks one of these passwords, or on a disk error. The passfile is then
+    /// unchanged.
     pub async fn copy_passfile(&self, source: &Path) -> Result<Secrets, DiskError> {
         let source = source.to_owned();
         self.run_file_io(move |it, programs| passfile::copy(&source, &it.passfile, programs.owner))
             .await
     }
 
-    /// Writes the passfile of a service that follows an outside primary: Regent's own passwords, and that of
-    /// the source's `user`.
+    /// Writes the passfile of a service that follows an external primary, with Regent's own
+    /// passwords and that of the source's `user`.
     ///
     /// # Errors
-    /// When the file has other passwords of Regent's roles, or the disk refuses.
+    /// Fails if the file already has different passwords for Regent's roles, or on a disk error.
     pub async fn write_passfile(
         &self,
         own: Secrets,
@@ -62,11 +66,11 @@ impl Postgres {
         self.run_file_io(|options, _| passfile::read_if_present(&options.passfile)).await
     }
 
-    /// Makes a role that may log in, and a database that it owns. Only while no server runs on the
-    /// directory, and only where it would come up as a primary.
+    /// Creates a login role and a database that it owns. The server must be stopped, and must not
+    /// be a standby.
     ///
     /// # Errors
-    /// When the directory may be in use, or the server's program refuses.
+    /// Fails if the directory may be in use, or if PostgreSQL rejects the statements.
     pub async fn create_app(
         &self,
         user: &str,
@@ -76,18 +80,20 @@ impl Postgres {
         initdb::create_app(&self.options, self.programs(), user, password, database).await
     }
 
-    /// Makes a superuser for administrators. The conditions are those of [`Postgres::create_app`].
+    /// Creates a superuser for administrators. The server must be stopped, and must not be a
+    /// standby.
     ///
     /// # Errors
-    /// When the directory may be in use, or the server's program refuses.
+    /// Fails if the directory may be in use, or if PostgreSQL rejects the statement.
     pub async fn create_admin(&self, user: &str, password: &Secret) -> Result<(), RebuildError> {
         initdb::create_admin(&self.options, self.programs(), user, password).await
     }
 
-    /// What an adoption of the directory would replace, and what speaks against it. Changes nothing.
+    /// Reports what an adoption of the data directory would replace and what prevents it. Changes
+    /// nothing.
     ///
     /// # Errors
-    /// When what is there cannot be read.
+    /// Fails if the directory or its configuration cannot be read.
     pub async fn inspect_for_adoption(
         &self,
         choices: &AdoptChoices,
@@ -95,10 +101,11 @@ impl Postgres {
         adopt::inspect_cluster(&self.options, self.programs(), choices).await
     }
 
-    /// Makes Regent's roles in the server that runs, and writes a checkpoint, so that it stops fast.
+    /// Creates Regent's roles in the running server, and runs a checkpoint so that the following
+    /// shutdown is fast.
     ///
     /// # Errors
-    /// When the superuser cannot log in, or the server refuses.
+    /// Fails if the superuser cannot log in or a statement fails.
     pub async fn adopt_running(
         &self,
         report: &AdoptionReport,
@@ -107,21 +114,21 @@ impl Postgres {
         adopt::prepare_running_server(&self.options, self.programs(), report, choices).await
     }
 
-    /// Makes a cluster that was stopped in order one of Regent's: roles, settings, access; closed on
-    /// disk. What is replaced is kept aside. May be repeated after a failure.
+    /// Installs Regent's roles, settings and access rules in a cleanly stopped cluster, and
+    /// configures it to reject clients. Replaced files are saved. Safe to repeat after a failure.
     ///
     /// # Errors
-    /// What speaks against it, or what failed.
+    /// Returns the obstacles to the adoption, or the error of the step that failed.
     pub async fn adopt(&self, choices: &AdoptChoices) -> Result<GenerationId, RebuildError> {
         let _turn = self.lock_data_dir().await;
         adopt::adopt(&self.options, self.programs(), choices).await
     }
 
-    /// Points a stopped standby at `primary` if it has streamed from a relay (D20). Without an agent,
-    /// nothing would advance its slot on the primary, or replace a relay that fails.
+    /// Points a stopped standby at `primary` if it used cascading replication (D20). Without an
+    /// agent, nothing would advance its slot on the primary or replace a failed upstream standby.
     ///
     /// # Errors
-    /// When a file cannot be read or written.
+    /// Fails if a file cannot be read or written.
     pub async fn leave_relay(&self, primary: Upstream) -> Result<(), DiskError> {
         self.modify_files(move |options, programs| {
             let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
@@ -134,33 +141,33 @@ impl Postgres {
         .await
     }
 
-    /// Makes a closed directory an ordinary one, which starts with its own settings. Call it only
-    /// when no instance of the service can be granted the primary's role any more.
+    /// Turns the managed data directory into an ordinary one that starts with its own settings.
+    /// Call it only when no instance of the service can become primary any more.
     ///
     /// # Errors
-    /// When a server runs, or a file cannot be written.
+    /// Fails if a server is running or a file cannot be written.
     pub async fn release(&self) -> Result<(), RebuildError> {
         let _turn = self.lock_data_dir().await;
         release::release(&self.options, self.programs())?;
         Ok(release::raise_minimums(&self.options, self.programs()).await?)
     }
 
-    /// What is wrong with the configuration, on a host that may have no data yet.
+    /// Checks the configuration for problems. The host does not need to have data yet.
     ///
     /// # Errors
-    /// When the server's programs cannot be asked.
+    /// Fails if PostgreSQL's programs cannot be run.
     pub async fn check_configuration(&self) -> Result<ConfigReview, DiskError> {
         let mut review = review::run_full_review(self).await?;
-        // Only a server that runs has values in force.
+        // Overridden values can only be read from a running server, so a failure is ignored.
         let overridden = self.overridden().await.unwrap_or_default();
         review.ignored.extend(overridden.into_iter().map(|(_, sentence)| sentence));
         Ok(review)
     }
 
-    /// The server that runs on the directory, whether Regent or an operator started it.
+    /// Returns the server running on the data directory, whether Regent or an operator started it.
     ///
     /// # Errors
-    /// When its file cannot be read.
+    /// Fails if `postmaster.pid` cannot be read.
     pub async fn running(&self) -> Result<Option<RunningServer>, DiskError> {
         self.run_file_io(|options, _| pg_control::running_server(&options.data_dir)).await
     }

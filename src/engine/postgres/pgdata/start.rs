@@ -1,4 +1,7 @@
-//! What must lie on disk before a start, and the command that opens what disk keeps closed.
+//! Prepares a data directory for a start and builds the server's command line.
+//!
+//! The configuration on disk rejects clients. Only the agent's command line supplies the listen
+//! addresses and the `hba_file` that can admit them.
 
 use std::ffi::OsString;
 
@@ -24,7 +27,8 @@ pub(crate) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCo
     let is_standby = matches!(start, StartAs::Standby { .. });
     pg.run_file_io(|options, _| check_usable(options)).await?;
     let cluster = pg_control::read(&pg.options.data_dir, pg.programs()).await?;
-    // D17: PostgreSQL would recover as after a crash, and then write on the timeline of another primary.
+    // Interrupted promotion rule (D17): started as a primary, this standby would do crash recovery
+    // and then write on another primary's timeline.
     if !is_standby && cluster.state.is_in_recovery() {
         return Err(DiskError::NotPromoted);
     }
@@ -48,7 +52,7 @@ fn check_usable(options: &PostgresOptions) -> Result<(), DiskError> {
     }
 }
 
-/// Writes role, settings and access rules, synced, and yields the command.
+/// Durably writes the role, settings and access rules for a start, and returns the start command.
 pub(crate) fn prepare(
     options: &PostgresOptions,
     programs: &Programs,
@@ -57,8 +61,9 @@ pub(crate) fn prepare(
     check_usable(options)?;
     let dir = &options.data_dir;
     let signal = dir.join("standby.signal");
-    // D1: the agent takes a standby that is down and has no upstream on disk for detached. A server that runs
-    // reads none of these files, and would go on acknowledging.
+    // For a fence acknowledgement (D1), the agent treats a stopped standby with no upstream on disk
+    // as detached. A standby that is already running would not read these files, and would keep
+    // acknowledging commits.
     if let Some(running) = pg_control::running_server(dir)?.filter(|_| signal.exists()) {
         return Err(DiskError::ForeignStandby(running.pid));
     }
@@ -70,7 +75,8 @@ pub(crate) fn prepare(
     managed.apply_base_settings(options);
     match start {
         StartAs::Standby { upstream } => {
-            // The signal first: at no moment may this directory come up as a primary.
+            // Write `standby.signal` first, so that the directory can never start as a primary in
+            // between.
             durable::write_if_changed(&signal, "", programs.owner)?;
             match upstream {
                 Some(upstream) => managed.set_upstream(upstream, options),
@@ -93,17 +99,18 @@ pub(crate) fn prepare(
     if matches!(start, StartAs::Primary { .. }) {
         durable::remove(&signal)?;
     }
-    // Options of an earlier start would let `pg_ctl restart` come up open.
+    // With the options of an earlier start, `pg_ctl restart` would start a server that accepts
+    // clients.
     remove_start_options(options)?;
     Ok(command(options, programs))
 }
 
-/// Lays the history files that this server and its standbys need ([`timeline_history::lay`]).
+/// Writes the timeline history files that this server and its standbys need.
 ///
-/// D15: a standby that starts must replay all the WAL that it has, also without an upstream. Its control file
-/// names a new timeline only after a restartpoint or a written page. Until then the server must find that
-/// timeline by its history file. Otherwise it ends its recovery at the old timeline's end, and a promotion
-/// would drop commits that it has acknowledged.
+/// Under the complete replay rule (D15), a starting standby must replay all its WAL, even without
+/// an upstream. Its control file shows a new timeline only after a restartpoint or a page write, so
+/// until then the server must find that timeline through its history file. Otherwise recovery would
+/// stop at the end of the old timeline, and a promotion would lose acknowledged commits.
 async fn write_history_files(
     pg: &Postgres,
     cluster: Cluster,
@@ -125,12 +132,13 @@ async fn write_history_files(
         Ok((newest, timeline_history::newest_real_timeline(dir, u32::MAX)?))
     });
     let (mut newest, highest) = if is_standby { timelines.await? } else { (known, known) };
-    // If the WAL cannot be read, each timeline counts.
+    // If the WAL cannot be read, no timeline is ruled out.
     let own = match highest > known {
         true => waldump::end_of_wal(dir, pg.programs(), &cluster).await.ok(),
         false => None,
     };
-    // A timeline without a record holds nothing, and a server on it could follow no other.
+    // Skip a timeline without any record. It holds no data, and a server on it could not follow any
+    // other timeline.
     if let Some((end, line)) = &own
         && let Some(parent) = line.ancestors.last().filter(|parent| *end <= parent.end)
     {
@@ -146,8 +154,8 @@ async fn write_history_files(
     .await
 }
 
-/// Writes closed settings into a directory whose files came from somewhere else. With them the
-/// server has no upstream, and no standby can acknowledge a commit.
+/// Writes Regent's settings into a directory whose files came from elsewhere. The server then
+/// rejects clients, has no upstream, and no standby can acknowledge its commits.
 pub(crate) fn write_lockout_config(
     options: &PostgresOptions,
     programs: &Programs,
@@ -160,7 +168,7 @@ pub(crate) fn write_lockout_config(
     pg_hba::install(options, None, programs.owner)
 }
 
-/// Forgets how the server was started.
+/// Removes `postmaster.opts`, so that `pg_ctl restart` cannot reuse the agent's options.
 pub(crate) fn remove_start_options(options: &PostgresOptions) -> Result<(), DiskError> {
     durable::remove(&options.data_dir.join("postmaster.opts"))
 }
@@ -171,7 +179,8 @@ pub(crate) fn command(options: &PostgresOptions, programs: &Programs) -> StartCo
         false => programs.command_line("postgres"),
     };
     args.extend([OsString::from("-D"), options.data_dir.clone().into()]);
-    // PostgreSQL would wait for DNS, and then start without the address.
+    // Use cached addresses, because PostgreSQL would wait for an unavailable DNS server and then
+    // start without the address.
     let addresses = |name: &String| match regent_names::cached_addresses(name) {
         known if known.is_empty() || name == "localhost" => vec![name.clone()],
         known => known.iter().map(ToString::to_string).collect(),

@@ -1,8 +1,9 @@
-//! Commits that must be acknowledged by the synchronous set: canary, probe, epoch.
+//! Runs the agent's own commits that synchronous standbys must acknowledge: canary writes, probes
+//! of a new standby set, and epoch records.
 //!
-//! A commit that waits cannot be taken back: if its session is closed, the backend goes on waiting
-//! and keeps its row lock. So a lane runs at most one commit, in a task of its own. A caller whose
-//! time is up leaves the commit there, and the next caller waits for it first. Otherwise an hour
+//! A waiting commit cannot be withdrawn: if its session is closed, the backend keeps waiting and
+//! holds its row lock. So each session runs at most one commit, in a background task. A caller that
+//! times out leaves the commit running, and the next caller waits for it first. Otherwise an hour
 //! without a standby would fill the server with waiting sessions.
 
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::postgres::connection::link::{SessionPurpose, SqlSession};
 use crate::postgres::names::{AGENT_ROLE, SYNC_NAMES_SETTING};
 use crate::postgres::options::PostgresOptions;
 
-/// A transaction that failed is rolled back within this long of its begin, or with its session.
+/// Time from the start of a failed transaction within which it must be rolled back. After that, its
+/// session is closed.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 type CommitOutcome = (Option<SqlSession>, Result<Duration, CommitError>);
@@ -27,15 +29,17 @@ type CommitOutcome = (Option<SqlSession>, Result<Duration, CommitError>);
 struct CommitSessionState {
     link: Option<SqlSession>,
     running: Option<JoinHandle<CommitOutcome>>,
-    /// The names that server and session were seen to have read, until its next commit.
+    /// The value of `synchronous_standby_names` that the postmaster and this session are known to
+    /// have loaded. The next commit clears it.
     loaded_names: Option<String>,
 }
 
-/// A place for one commit at a time.
+/// A session that runs one synchronous commit at a time.
 #[derive(Default)]
 pub(crate) struct CommitSession(Mutex<CommitSessionState>);
 
-/// Wraps a statement so that its commit waits for the sync set, whatever role and database say.
+/// Wraps a statement so that its commit waits for the synchronous standbys, whatever the defaults
+/// of the role and the database.
 pub(crate) fn with_synchronous_commit(statement: &str) -> String {
     format!("BEGIN; SET LOCAL synchronous_commit = on; {statement}; COMMIT")
 }
@@ -56,7 +60,8 @@ async fn commit(
     link.take_cancel_warnings();
     let began = Instant::now();
     if let Err(e) = link.execute("commit", &sql).await {
-        // The session is kept: perhaps the server lets Regent have no other one.
+        // Keep the session if possible, because the server may have no other connection left for
+        // Regent.
         let rolled_back =
             timeout_at(began + ROLLBACK_TIMEOUT, link.execute("roll back", "ROLLBACK")).await;
         return (matches!(rolled_back, Ok(Ok(()))).then_some(link), Err(e.into()));
@@ -88,7 +93,8 @@ impl CommitSessionState {
         self.link.as_ref().is_some_and(|link| !link.is_closed())
     }
 
-    /// Makes sure that the session has read `names`. The caller knows that the postmaster has.
+    /// Waits until the session has loaded `names` as `synchronous_standby_names`. The postmaster
+    /// must have loaded them already.
     async fn ensure_names_loaded(
         &mut self,
         options: &PostgresOptions,
@@ -102,14 +108,15 @@ impl CommitSessionState {
             Some(link) => link,
             None => SqlSession::open(options, AGENT_ROLE, SessionPurpose::Commits, by).await?,
         };
-        // The session is kept, whatever comes of the question.
+        // Store the session first, so that it is kept even if the query fails.
         let link = self.link.insert(link);
         reload_proof::wait_for_setting(link, SYNC_NAMES_SETTING, names, by).await?;
         self.loaded_names = Some(names.to_owned());
         Ok(())
     }
 
-    /// Waits for what runs, until `by`; `None` when it still does.
+    /// Waits for the running commit until `by`. Returns `None` if it is still running, or if there
+    /// is none.
     async fn finish(&mut self, by: Instant) -> Option<Result<Duration, CommitError>> {
         let task = self.running.as_mut()?;
         let ended = timeout_at(by, task).await.ok()?;
@@ -129,14 +136,14 @@ impl CommitSession {
         timeout_at(by, self.0.lock()).await.map_err(|_| CommitError::StillWaiting)
     }
 
-    /// Ends its session, unless a commit uses it.
+    /// Closes the session, unless a commit is using it.
     pub(crate) fn close(&self) {
         if let Ok(mut inside) = self.0.try_lock() {
             (inside.link, inside.loaded_names) = (None, None);
         }
     }
 
-    /// Opens its session if it has none. One that waits in a commit has one.
+    /// Opens the session, unless it is already open or busy with a commit.
     pub(crate) async fn open(
         &self,
         options: &PostgresOptions,
@@ -154,21 +161,24 @@ impl CommitSession {
         Ok(())
     }
 
-    /// One synchronous commit of `statement`; how long it took from its first byte on.
+    /// Commits `statement` synchronously, and returns the time from sending it to its
+    /// acknowledgement.
     pub(crate) async fn run(
         &self,
         options: &Arc<PostgresOptions>,
         statement: &str,
         by: Instant,
     ) -> Result<Duration, CommitError> {
-        // Held to the end: no other caller may take the answer to this commit for its own.
+        // The lock is held to the end, so that no other caller mistakes this commit's result for
+        // its own.
         let mut inside = self.lock(by).await?;
         inside.begin(options, statement, by).await?;
         inside.finish(by).await.unwrap_or(Err(CommitError::TimedOut))
     }
 
-    /// Makes sure that the session has read `names`, for [`Self::run_under`] to use. The postmaster
-    /// has read them before. This does nothing while a commit runs.
+    /// Waits until the session has loaded `names` as `synchronous_standby_names`, ahead of a
+    /// commit. The postmaster must have loaded them already. Does nothing while a commit is
+    /// running.
     pub(crate) async fn prepare_for_names(
         &self,
         options: &Arc<PostgresOptions>,
@@ -182,14 +192,15 @@ impl CommitSession {
         }
     }
 
-    /// Whether the session and the postmaster were seen to have read `names`.
+    /// True if the session and the postmaster are known to have loaded `names` as
+    /// `synchronous_standby_names`.
     pub(crate) async fn is_ready(&self, names: &str, by: Instant) -> Result<bool, CommitError> {
         let inside = self.lock(by).await?;
         Ok(inside.is_open() && inside.loaded_names.as_deref() == Some(names))
     }
 
-    /// As [`Self::run`], in a session that has read `names`. The postmaster has read them before,
-    /// so the commit waits for these names.
+    /// Commits `statement` after the session has loaded `names`, so that the commit waits for those
+    /// standbys. The postmaster must have loaded them already.
     pub(crate) async fn run_with_names(
         &self,
         options: &Arc<PostgresOptions>,
@@ -206,7 +217,7 @@ impl CommitSession {
         inside.finish(by).await.unwrap_or(Err(CommitError::TimedOut))
     }
 
-    /// Starts one; it runs on by itself.
+    /// Starts a commit in the background.
     pub(crate) async fn begin(
         &self,
         options: &Arc<PostgresOptions>,
@@ -216,13 +227,13 @@ impl CommitSession {
         self.lock(by).await?.begin(options, statement, by).await
     }
 
-    /// Waits for the one that was started.
+    /// Waits for the background commit and returns its duration.
     pub(crate) async fn wait(&self, by: Instant) -> Result<Duration, CommitError> {
         let mut inside = self.lock(by).await?;
         inside.finish(by).await.unwrap_or(Err(CommitError::TimedOut))
     }
 
-    /// Whether one runs now.
+    /// True if a commit is in progress.
     pub(crate) async fn is_running(&self) -> bool {
         let inside = self.0.lock().await;
         inside.running.as_ref().is_some_and(|task| !task.is_finished())
@@ -231,9 +242,9 @@ impl CommitSession {
 
 pub(crate) const CANARY_SQL: &str = "UPDATE regent.canary SET n = n + 1 WHERE id = 1";
 
-/// The name of the probe's session. It tells the probe of a change of names from the canary in the
-/// server's list of sessions. The text of the statement cannot: a site may have it hidden
-/// (`track_activities`).
+/// The `application_name` of the commit that probes a change of `synchronous_standby_names`. It
+/// distinguishes that commit from the canary in `pg_stat_activity`, where `track_activities` may
+/// hide the statement's text.
 pub(crate) const PROBE_NAME: &str = "regent_probe";
 
 pub(crate) const PROBE_SQL: &str =

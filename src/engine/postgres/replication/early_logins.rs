@@ -1,7 +1,9 @@
-//! Logins at the standbys that may be promoted next, begun with the fence.
+//! Opens replication connections to the promotion candidates as soon as Regent starts to fence the
+//! old primary.
 //!
-//! A standby compares its history with the new primary's before it follows (D16), and the first commit waits
-//! for that. By then the clients of the old primary try each instance, and a login would wait behind theirs.
+//! A standby must pass the timeline divergence check (D16) against the new primary before it
+//! follows, and the first commit waits for that. By then the old primary's clients are trying every
+//! instance, and a new login would queue behind theirs.
 
 use std::io;
 use std::sync::Arc;
@@ -16,17 +18,19 @@ use super::protocol::ReplicationClient;
 use crate::orders::SourceServer;
 use crate::postgres::options::PostgresOptions;
 
-/// A fence that lasts longer waits for an operator, and one login makes no difference then.
+/// How long an unused connection is kept. A longer fence is waiting for an operator, so the time of
+/// one login no longer matters.
 const KEEP_OPEN_TIME: Duration = Duration::from_secs(5);
-/// An early session answers within this time, or is not used.
+/// Time within which a pre-opened connection must respond in order to be used.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A standby that disconnects its readers ends each login that is under way.
+/// Delay before the single retry of a login. A standby that disconnects its readers also terminates
+/// logins in progress.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Asks the task of a login for its session.
+/// Channel for requesting the connection from the task that opened it.
 type ConnectionRequester = oneshot::Sender<oneshot::Sender<ReplicationClient>>;
 
-/// The logins of the open fence.
+/// The connections opened in advance to promotion candidates during a failover or switchover.
 #[derive(Default)]
 pub(crate) struct EarlyLogins(Mutex<Vec<(SourceServer, ConnectionRequester)>>);
 
@@ -37,7 +41,8 @@ impl std::fmt::Debug for EarlyLogins {
 }
 
 impl EarlyLogins {
-    /// Ends the sessions with all servers but `wanted`. With `begins`, it logs in where it has not tried yet.
+    /// Closes the connections to all servers except `candidates`. If `begins` is true, also logs in
+    /// to each candidate that has not been tried yet.
     pub(crate) fn set_candidates(
         &self,
         options: &Arc<PostgresOptions>,
@@ -61,7 +66,7 @@ impl EarlyLogins {
         }
     }
 
-    /// The early session with `source` if it still answers, or else a new one.
+    /// Returns the pre-opened connection to `source` if it still responds, or else opens a new one.
     pub(crate) async fn take(
         &self,
         options: &PostgresOptions,
@@ -70,7 +75,8 @@ impl EarlyLogins {
         let (give, given) = oneshot::channel();
         let early = self.0.lock().extract_if(.., |(known, _)| known == source).next();
         drop(early.map(|(_, handle)| handle.send(give)));
-        // A login that hangs, as at a host that was silent at the fence, must not cost the step its time.
+        // A hanging login, for example to a host that was unreachable when the fence began, must
+        // not use up the caller's time.
         let early = async {
             let mut stream = given.await.ok()?;
             identify_system::identify(&mut stream).await.ok().map(|_| stream)

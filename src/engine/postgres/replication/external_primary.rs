@@ -1,7 +1,7 @@
-//! Questions to the hosts of an outside primary.
+//! Queries the hosts of an external primary, which Regent does not manage.
 //!
-//! They need only the replication login. They must never write there, except for the slot that the
-//! declaration asks for.
+//! Only the replication login is needed. Nothing is written there, except for the replication slot
+//! that the service's declaration requests.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -26,7 +26,8 @@ async fn show(stream: &mut ReplicationClient, setting: &str) -> io::Result<Strin
     Ok(stream.row(&format!("SHOW {setting}")).await?.pop().unwrap_or_default())
 }
 
-/// Makes the instance's slot, unless it is there. The source's manager may have dropped it.
+/// Creates the instance's replication slot if it is missing. The tool that manages the source may
+/// have dropped it.
 async fn ensure_slot(
     stream: &mut ReplicationClient,
     outside: &ExternalPrimarySource,
@@ -44,7 +45,8 @@ async fn ensure_slot(
     Ok(())
 }
 
-/// The history of the source's primary, and its major version. This comes before each new stream and clone.
+/// Returns the external primary's timeline history and major version, and ensures that the slot
+/// exists. Called before each new stream and clone.
 pub(crate) async fn fetch_external_history(
     options: &PostgresOptions,
     (host, outside): (&SourceServer, &ExternalPrimarySource),
@@ -132,7 +134,7 @@ impl Postgres {
         let Ok(cluster) = pg_control::read(&self.options.data_dir, self.programs()).await else {
             return false;
         };
-        // A stream begins with the segment that the end lies in.
+        // Streaming starts at the beginning of the segment that contains the local WAL end.
         let begin = Lsn(from.end.0 - from.end.0 % cluster.segment_bytes);
         let ask = async {
             ReplicationClient::open(&self.options, host)

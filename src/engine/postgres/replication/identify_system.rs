@@ -1,5 +1,5 @@
-//! What another instance is: which cluster, its timeline and that timeline's history, and how far
-//! back its WAL reaches. Asked before a rewind or a start as its standby.
+//! Queries another instance for its system identifier, timeline, timeline history and oldest WAL
+//! segment. The agent needs these before it rewinds to that instance or starts as its standby.
 
 use std::io;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::orders::SourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 
-/// What `source`, a primary, writes; the history of the first timeline is empty.
+/// Returns the system identifier, timeline history and oldest WAL segment of the primary `source`.
+/// The history of timeline 1 is empty.
 pub(crate) async fn fetch_source_history(
     options: &PostgresOptions,
     source: &SourceServer,
@@ -37,7 +38,8 @@ pub(crate) async fn fetch_source_history(
         }
         link => link?,
     };
-    // The name of the WAL file at work begins with the timeline; the control file lags behind.
+    // The timeline is taken from the name of the current WAL file, because the control file lags
+    // behind.
     let sql = "SELECT pg_is_in_recovery() AS in_recovery, CASE WHEN pg_is_in_recovery() THEN '' \
                ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline";
     let row = link.row("read the source's timeline", sql, by).await?;
@@ -67,9 +69,9 @@ pub(crate) async fn fetch_source_history(
     Ok(SourceTimeline { system_identifier, history, oldest_segment })
 }
 
-/// The same, if the clients of the source have all its connections: perhaps they wait for the very
-/// standby that asks here. This way cannot tell how far back the source's WAL reaches. A stream
-/// that needs older WAL will say so.
+/// Reads the source's history over a replication connection, for when clients occupy all its
+/// connections (perhaps waiting for this very standby). This cannot find the oldest WAL segment, so
+/// missing WAL shows up only when streaming starts.
 async fn fetch_via_replication(
     options: &PostgresOptions,
     source: &SourceServer,
@@ -83,11 +85,11 @@ async fn fetch_via_replication(
     Ok(SourceTimeline { system_identifier, history, oldest_segment: String::new() })
 }
 
-/// What a server says of itself on a stream.
+/// A server's reply to `IDENTIFY_SYSTEM`.
 pub(crate) struct SystemIdentity {
     pub system_identifier: u64,
     pub timeline: u32,
-    /// How far it could send WAL.
+    /// The LSN up to which the server can send WAL.
     pub end: Lsn,
 }
 
@@ -113,7 +115,7 @@ pub(crate) async fn identify(stream: &mut ReplicationClient) -> io::Result<Syste
     read().ok_or_else(parse_error)
 }
 
-/// The history of the first timeline is empty.
+/// Fetches the history file of `timeline`. The history of timeline 1 is empty.
 pub(crate) async fn history(stream: &mut ReplicationClient, timeline: u32) -> io::Result<String> {
     if timeline <= 1 {
         return Ok(String::new());

@@ -1,14 +1,15 @@
-//! Logical replication slots on standbys, so that subscribers go on at the next primary.
+//! Keeps copies of logical replication slots on standbys, so that subscribers can continue after a
+//! failover.
 //!
-//! From version 17 on PostgreSQL copies slots to standbys itself, if they were made with `failover`. Regent
-//! copies them for version 16, the first one whose standbys can decode WAL:
+//! From version 17 on, PostgreSQL itself synchronizes slots created with `failover`. Regent copies
+//! them for version 16, the first whose standbys can decode WAL:
 //!
-//! 1. A temporary slot finds a point from which this standby can decode. That takes until the primary
-//!    writes the list of its running transactions.
-//! 2. When the subscriber has confirmed everything before this point, a permanent slot takes the place of
-//!    the temporary one, under the name that the slot has at the primary. Before that, changes would be
-//!    missing.
-//! 3. From then on the copy follows what the subscriber confirms at the primary, and never passes it.
+//! - A temporary slot finds an LSN from which the standby can decode. This waits until the primary
+//!   logs its running transactions.
+//! - Once the subscriber has confirmed everything before that LSN, a permanent slot with the
+//!   primary's slot name replaces the temporary one. An earlier copy would miss changes.
+//! - From then on, the copy follows the LSN that the subscriber confirms on the primary, and never
+//!   passes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,10 +31,11 @@ use crate::postgres::pgdata::durable;
 
 /// The version for which Regent copies slots.
 const SLOT_COPY_VERSION: u32 = 16;
-/// The primary is asked this often for a list of its transactions, until a standby can decode.
+/// Interval at which the primary is asked to log its running transactions, until the standby can
+/// decode.
 const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A slot at the primary.
+/// A logical slot on the primary.
 struct PrimarySlot {
     name: String,
     plugin: String,
@@ -41,7 +43,7 @@ struct PrimarySlot {
     confirmed_lsn: Lsn,
 }
 
-/// A slot here.
+/// A logical slot on this standby.
 struct LocalSlot {
     confirmed_lsn: Lsn,
     is_active: bool,
@@ -66,8 +68,8 @@ async fn record_copies(pg: &Postgres, copies: BTreeSet<String>) -> Result<(), Di
     .await
 }
 
-/// The slots of the primary. Those that PostgreSQL makes for the first copy of a table last for moments. A
-/// copy of a slot cannot say that it decodes prepared transactions.
+/// Lists the primary's logical slots that should be copied. Short-lived table synchronization slots
+/// are skipped, as are two-phase slots, because a copy cannot be marked as two-phase.
 async fn primary_slots(primary: &SqlSession, by: Instant) -> Result<Vec<PrimarySlot>, SqlError> {
     let sql = "SELECT slot_name::text, plugin::text, database::text, confirmed_flush_lsn
       FROM pg_replication_slots
@@ -102,7 +104,7 @@ async fn local_slots(
     rows.iter().map(read).collect()
 }
 
-/// A session with a database of this server: a logical slot belongs to one.
+/// Opens a local session in `database`, because a logical slot belongs to one database.
 async fn connect_to_database(
     options: &PostgresOptions,
     database: &str,
@@ -111,14 +113,15 @@ async fn connect_to_database(
 ) -> Result<SqlSession, SqlError> {
     let mut config = config(options, REPLICATION_ROLE, SessionPurpose::Commits)?;
     let link = SqlSession::connect(config.dbname(database), by).await?;
-    // A server that still looks for a beginning does not notice that its client has gone.
+    // A backend that is still searching for a decoding start point does not notice that its client
+    // has disconnected.
     let sql = format!("SET statement_timeout = {}", within.as_millis());
     link.execute("set a session timeout", &sql).await?;
     Ok(link)
 }
 
-/// On a standby of version 16: one step further with the copies of the primary's logical slots. Returns
-/// the slots that have no copy yet.
+/// Creates, advances or drops this standby's copies of the primary's logical slots, on version 16
+/// only. Returns the slots that have no copy yet.
 pub(crate) async fn sync_slots(
     pg: &Postgres,
     source: &SourceServer,
@@ -134,7 +137,7 @@ pub(crate) async fn sync_slots(
     let mut copies = local_slots(&link, by).await?;
     let was = pg.run_file_io(|options, _| recorded_copies(options)).await?;
     let names: BTreeSet<String> = slots_to_copy.iter().map(|slot| slot.name.clone()).collect();
-    // Recorded before it is made, so that no copy is forgotten and keeps WAL for ever.
+    // Record each copy before creating it, so that none is forgotten and retains WAL forever.
     record_copies(pg, was.union(&names).cloned().collect()).await?;
     let mut gone = BTreeSet::new();
     for (name, copy) in &copies {
@@ -184,12 +187,12 @@ pub(crate) async fn sync_slots(
             }
         }
     }
-    // The names of slots that are gone at both places.
+    // Remove from the record the slots that the primary no longer has.
     record_copies(pg, names).await?;
     Ok(missing)
 }
 
-/// Finds a point from which this standby can decode.
+/// Creates a temporary slot, which finds an LSN from which this standby can decode.
 async fn create_temporary_slot(
     pg: &Postgres,
     primary: &SqlSession,
@@ -210,7 +213,8 @@ async fn create_temporary_slot(
             tokio::select! {
                 row = &mut made => break lsn(get::<PgLsn>(&row?, "lsn")?),
                 () = sleep(SNAPSHOT_REQUEST_INTERVAL) => {
-                    // Without the right to ask, it comes by itself within 15 s.
+                    // Errors such as a missing privilege are ignored, because the primary logs this
+                    // record within 15 s anyway.
                     let sql = "SELECT pg_log_standby_snapshot()::text";
                     let _ = primary.rows("ask for a list of transactions", sql, by).await;
                 }
@@ -220,7 +224,8 @@ async fn create_temporary_slot(
     Ok(TemporarySlot { link, name, from })
 }
 
-/// The subscriber has everything before the draft begins: it becomes the copy.
+/// Copies the temporary slot to a permanent one. The subscriber must have confirmed everything
+/// before the temporary slot's start.
 async fn make_permanent(
     temporary: &TemporarySlot,
     slot: &PrimarySlot,
@@ -236,10 +241,12 @@ async fn make_permanent(
     Ok(())
 }
 
-/// The logical slots of a standby that need no care by people.
+/// Returns the logical slots on this standby that Regent or PostgreSQL synchronizes, so that they
+/// need no operator attention.
 ///
-/// From version 17 on, PostgreSQL refuses to copy a slot to a standby that has one of this name already, as
-/// every former primary has. Such a slot is dropped if the primary has it, too.
+/// From version 17 on, PostgreSQL refuses to synchronize a slot to a standby that already has one
+/// of that name, as every former primary does. Such a slot is dropped here if the primary has it
+/// too.
 pub(crate) async fn synchronized_slots(
     pg: &Postgres,
     source: &SourceServer,

@@ -1,4 +1,5 @@
-//! Streaming replication: standbys, promotion, `synchronous_standby_names`, and slots.
+//! Manages PostgreSQL's streaming replication: detaching, repointing and promoting standbys,
+//! changing `synchronous_standby_names`, and maintaining replication slots.
 
 pub(super) mod canary;
 pub(crate) mod early_logins;

@@ -1,10 +1,9 @@
-//! A session in the streaming protocol, as a standby has one: for what SQL cannot say.
+//! A minimal client for PostgreSQL's streaming replication protocol, which the SQL driver does not
+//! support.
 //!
-//! SQL can make a slot only at the server's present position. A stream can: a slot keeps WAL from where its
-//! user says that it has flushed, whatever that is. The driver does not speak this protocol; the little
-//! that is needed here is written out (PostgreSQL's documentation, "Streaming Replication Protocol").
-//!
-//! Such a session takes one of `max_wal_senders` and none of `max_connections`.
+//! It does what SQL cannot. For example, SQL creates a slot only at the current LSN, whereas a
+//! replication client can set a slot to any LSN by reporting it as flushed. Such a connection
+//! counts against `max_wal_senders` and not `max_connections`.
 
 use std::io;
 
@@ -26,20 +25,22 @@ use crate::postgres::pgdata::pg_control;
 
 const PROTOCOL_VERSION: i32 = 3 << 16;
 pub(crate) const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// Longer than any answer here; WAL comes in messages of 128 KiB.
+/// Maximum accepted message size. It exceeds any expected reply, since WAL arrives in messages of
+/// 128 KiB.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 trait DuplexIo: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> DuplexIo for T {}
 
-/// One session.
+/// A connection that uses the streaming replication protocol.
 pub(crate) struct ReplicationClient(Box<dyn DuplexIo>);
 
 fn protocol_error(what: &str) -> io::Error {
     io::Error::other(what.to_owned())
 }
 
-/// An error message: fields, each a letter and a text that ends with a zero.
+/// Parses an `ErrorResponse`, in which each field is a type byte followed by a zero-terminated
+/// string.
 fn parse_error_response(body: &[u8]) -> io::Error {
     let field = |letter| body.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(&[letter]));
     let kind = match field(b'C') {
@@ -52,7 +53,8 @@ fn parse_error_response(body: &[u8]) -> io::Error {
     io::Error::new(kind, String::from_utf8_lossy(field(b'M').unwrap_or_default()))
 }
 
-/// The columns of a row: how many, and of each its length and its text; a null has none.
+/// Parses a `DataRow`: a column count, then each column's length and text. NULL becomes an empty
+/// string.
 fn parse_data_row(body: &[u8]) -> Option<Vec<String>> {
     let (_, mut rest) = body.split_first_chunk::<2>()?;
     let mut columns = Vec::new();
@@ -78,7 +80,8 @@ impl ReplicationClient {
         Ok(tcp)
     }
 
-    /// The same over an open connection. An outside primary gets its own login.
+    /// Logs in over an open TCP connection. For an external primary, the login declared for that
+    /// primary is used.
     pub(crate) async fn open_on(
         tcp: TcpStream,
         options: &PostgresOptions,
@@ -91,7 +94,8 @@ impl ReplicationClient {
         Self::log_in(tcp, options, source, (role, &password), &words).await
     }
 
-    /// The same for one database: such a session takes SQL too, and the commands for logical slots.
+    /// Opens a logical replication connection to `database`, which accepts SQL as well as commands
+    /// for logical slots.
     pub(crate) async fn open_database(
         options: &PostgresOptions,
         source: &SourceServer,
@@ -104,7 +108,8 @@ impl ReplicationClient {
         Self::log_in(Self::connect(source).await?, options, source, login, &words).await
     }
 
-    /// Begins TLS, where the options or the server want it. Returns whether the session has it.
+    /// Starts TLS if it is configured, or if an external primary offers it. The flag is true if the
+    /// connection is encrypted.
     async fn negotiate_tls(
         mut tcp: TcpStream,
         options: &PostgresOptions,
@@ -157,13 +162,13 @@ impl ReplicationClient {
         self.0.flush().await
     }
 
-    /// Says goodbye: the server logs an error for each session that just ends.
+    /// Sends `Terminate`, because the server logs an error for each connection that ends abruptly.
     pub(crate) async fn close(mut self) {
         // The session is over in either case.
         let _ = self.send(b'X', &[]).await;
     }
 
-    /// The next message; an error of the server is one here.
+    /// Reads the next message. An `ErrorResponse` from the server is returned as an error.
     async fn read_message(&mut self) -> io::Result<(u8, Vec<u8>)> {
         let tag = self.0.read_u8().await?;
         let length = usize::try_from(self.0.read_i32().await?).unwrap_or(0);
@@ -175,7 +180,8 @@ impl ReplicationClient {
         if tag == b'E' { Err(parse_error_response(&body)) } else { Ok((tag, body)) }
     }
 
-    /// Only an outside primary may ask for less than SCRAM.
+    /// Authenticates with SCRAM. Only an external primary may request MD5, or a cleartext password
+    /// over TLS.
     async fn authenticate(
         &mut self,
         (role, password): (&str, &str),
@@ -220,14 +226,14 @@ impl ReplicationClient {
         }
     }
 
-    /// One command, to its end.
+    /// Runs a command and waits for it to complete.
     pub(crate) async fn command(&mut self, text: &str) -> io::Result<()> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
         while self.read_message().await?.0 != b'Z' {}
         Ok(())
     }
 
-    /// The first row that a command answers with.
+    /// Runs a command and returns the first row of its result.
     pub(crate) async fn row(&mut self, text: &str) -> io::Result<Vec<String>> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
         let mut row = Vec::new();
@@ -240,14 +246,15 @@ impl ReplicationClient {
         }
     }
 
-    /// Begins a command, and returns at its first row. The session is of no further use.
+    /// Starts a command and returns at its first row. The connection is unusable afterwards.
     pub(crate) async fn until_first_row(&mut self, text: &str) -> io::Result<()> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
         while self.read_message().await?.0 != b'D' {}
         Ok(())
     }
 
-    /// Returns at the first WAL from `at` on, and confirms none. The session is of no further use.
+    /// Starts streaming from `at` and returns when the first WAL arrives, without confirming any.
+    /// The connection is unusable afterwards.
     pub(crate) async fn wait_for_first_wal(&mut self, at: Lsn, timeline: u32) -> io::Result<()> {
         self.send(
             b'Q',
@@ -262,7 +269,7 @@ impl ReplicationClient {
         }
     }
 
-    /// Makes a slot keep WAL from `at` on, which lies on `timeline`. An error if that WAL is gone.
+    /// Makes `slot` retain WAL from `at` on `timeline`. Fails if that WAL has been removed.
     pub(crate) async fn set_slot_position(
         &mut self,
         slot: &str,
@@ -274,14 +281,16 @@ impl ReplicationClient {
         loop {
             match self.read_message().await?.0 {
                 b'W' => break,
-                // That timeline ends there: nothing is streamed, and nothing confirmed.
+                // The timeline ends at that LSN, so nothing is streamed and nothing can be
+                // confirmed.
                 b'Z' => {
                     return Err(protocol_error("the server has no WAL to stream from that LSN"));
                 }
                 _ => {}
             }
         }
-        // Written, flushed, applied; the time and whether an answer is wanted do not matter.
+        // A standby status update with the written, flushed and applied LSNs. The timestamp and the
+        // reply flag are left zero.
         let position = at.0.to_be_bytes();
         let status = [&b"r"[..], &position, &position, &position, &[0; 9]].concat();
         self.send(b'd', &status).await?;

@@ -1,7 +1,7 @@
-//! The primary's slots for standbys that stream from a relay (protocol.md D20).
+//! Maintains the primary's slots for standbys that use cascading replication (D20).
 //!
-//! No stream advances such a slot, so the agent does. The slot then has the WAL with which its standby
-//! returns to the primary, and no more.
+//! No stream advances such a slot, so the agent does. The slot then retains only the WAL that its
+//! standby needs to return to the primary.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::postgres::names::slot_name;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Postgres {
-    /// See [`crate::Slots::advance_slot`].
+    /// See [`crate::ReplicationSlots::advance_slot`].
     pub async fn advance_slot(
         &self,
         instance: &str,
@@ -33,13 +33,15 @@ impl Postgres {
              AND NOT pg_is_in_recovery()",
             slot_name(instance)
         );
-        // The last feedback of the direct stream would hold back the vacuum for ever.
+        // Recreate a slot that has an `xmin`, because the last hot standby feedback of the direct
+        // stream would hold back vacuum forever.
         let renew = format!(
             "SELECT pg_drop_replication_slot(slot_name)::text,
                pg_create_physical_replication_slot(slot_name, true)::text
              {unused} AND (xmin IS NOT NULL OR catalog_xmin IS NOT NULL)"
         );
-        // A standby that has missed a failover may have other WAL there. Its slot has no position yet.
+        // A standby that missed a failover may have diverged WAL at that LSN. Its slot has no
+        // `restart_lsn` yet, so it is not advanced.
         let advance = format!(
             "SELECT pg_replication_slot_advance(slot_name, '{at}')::text {unused} AND restart_lsn < '{at}'"
         );
@@ -48,7 +50,7 @@ impl Postgres {
         link.rows("advance a slot", &advance, by).await.map(drop)
     }
 
-    /// See [`crate::Slots::has_failover_slots`].
+    /// See [`crate::ReplicationSlots::has_failover_slots`].
     pub async fn has_failover_slots(&self) -> Result<bool, SqlError> {
         let kept = match self.programs().version {
             ..16 => return Ok(false),

@@ -1,11 +1,10 @@
-//! Why a standby does not replay what it receives.
+//! Determines why a standby is not replaying the WAL that it receives.
 //!
-//! From version 14 on the server itself pauses replay when a setting is lower than on its primary
-//! ([`crate::postgres::config::standby_minimums`]). An operator can pause replay too, and the two must not be
-//! mixed up: if the server's own pause is resumed, the server ends.
-//!
-//! Before its own pause the server writes the primary's value into the control file. So the agent
-//! first sees that replay is paused, and then reads the control file.
+//! From version 14 on, PostgreSQL pauses replay when a setting is lower than on the primary
+//! ([`crate::postgres::config::standby_minimums`]). This must not be confused with an operator's
+//! pause, because resuming it shuts the server down. PostgreSQL writes the primary's value into the
+//! control file before it pauses, so the agent first checks for a pause and then reads the control
+//! file.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -43,13 +42,14 @@ pub(crate) async fn state(
 }
 
 impl Postgres {
-    /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
-    /// a failover.
+    /// Sets whether this is a delayed standby that no role change needs. If so, it keeps its replay
+    /// delay during a failover.
     pub fn keep_delay(&self, keeps: bool) {
         self.options.shared.keeps_delay.store(keeps, Ordering::Relaxed);
     }
 
-    /// Whether this is such a standby, and its replay waits for the delay now.
+    /// True if this standby keeps its replay delay during failovers and is currently waiting for
+    /// `recovery_min_apply_delay`.
     pub async fn waits_for_delay(&self, within: Duration) -> bool {
         let is_declared =
             self.options.declared.current().parameters.contains_key("recovery_min_apply_delay");

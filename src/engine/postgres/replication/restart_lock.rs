@@ -1,9 +1,10 @@
-//! Standbys of one primary are restarted one after the other, so that commits always have a standby
-//! to wait for.
+//! Serializes the restarts of one primary's standbys, so that commits always have a standby to
+//! acknowledge them.
 //!
-//! An agent that restarts its standby holds a lock in the primary. It needs no answer of the nodes
-//! for that, and if it dies, the lock ends with its session. The lock orders the restarts that have no
-//! permit: those for settings that are too low, and those below the feature level of permits.
+//! An agent holds an advisory lock on the primary while it restarts its standby. This works without
+//! the coordinators, and the lock is released if the agent dies. It covers the restarts that have
+//! no disruption permit: those for settings that are too low, and those at a feature level without
+//! permits.
 
 use std::time::Duration;
 
@@ -16,21 +17,22 @@ use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 
-/// A primary that does not answer is not waited for.
+/// Time limit for connecting to the primary.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A standby can start with a lowered setting only after it has replayed the primary's start with it. A
-/// standby that needs longer for that restarts with the old value.
+/// Longest wait for the standby to replay the primary's start with a lowered setting. Only then can
+/// the standby use the lower value. A slower standby restarts with the old value.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// No application's lock: "regent" in ASCII, and a number.
+/// Tries to take the lock. The key is "regent" in ASCII plus a number, to avoid the keys of
+/// applications.
 const TRY_LOCK_SQL: &str = "SELECT pg_try_advisory_lock(x'726567656e740001'::bigint) AS mine";
 
-/// The right to restart, for as long as it is kept.
+/// The advisory lock that permits this standby to restart. Dropping it releases the lock.
 pub struct RestartLock {
     _session: SqlSession,
 }
 
-/// Waits for it until `by`.
+/// Acquires the restart lock on the primary `source`, waiting until `by`.
 pub(crate) async fn acquire(
     options: &PostgresOptions,
     programs: &Programs,

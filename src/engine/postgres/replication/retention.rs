@@ -1,4 +1,5 @@
-//! The room on the disks, and the slots that keep WAL there. [`regent_core::agent::retention`] judges them.
+//! Measures free disk space and the WAL that each replication slot retains.
+//! [`regent_core::agent::retention`] decides what to do about them.
 
 use std::path::Path;
 
@@ -32,7 +33,7 @@ fn disk_space(path: &Path) -> Result<DiskSpace, DiskError> {
     Ok(DiskSpace { total: bytes(it.f_blocks), free: bytes(it.f_bavail) })
 }
 
-/// The disk of the WAL, and the disk of the data.
+/// Returns the total and free space of the WAL disk and of the data disk, in that order.
 pub(crate) async fn wal_and_data_space(pg: &Postgres) -> Result<(DiskSpace, DiskSpace), DiskError> {
     pg.run_file_io(|options, _| {
         Ok((disk_space(&options.data_dir.join("pg_wal"))?, disk_space(&options.data_dir)?))

@@ -1,9 +1,8 @@
-//! Replication slots: one for each other instance, so that WAL is kept until that instance has it.
-//! And the slots that operators made while this instance was the primary.
+//! Maintains a replication slot for each other instance, so that WAL is retained until that
+//! instance has it. Also moves operators' slots from a former primary to the new one.
 //!
-//! [`regent_core::agent::slots`] decides what is made and dropped. Regent's slots are those in its
-//! record, a file beside the data directory. A name alone does not tell: an operator may have
-//! chosen it.
+//! [`regent_core::agent::slots`] decides what to create and drop. A file in `state_dir` records
+//! which slots are Regent's, because an operator could have chosen the same name.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -33,7 +32,7 @@ fn record_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("slots")
 }
 
-/// The slots that Regent made here; `None`: there is no record.
+/// Returns the slots that Regent created on this instance, or `None` if there is no record file.
 pub(super) fn recorded_slots(
     options: &PostgresOptions,
 ) -> Result<Option<BTreeSet<String>>, DiskError> {
@@ -41,7 +40,8 @@ pub(super) fn recorded_slots(
     Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
 }
 
-/// Writes the record. A slot is recorded before it is made, so that none is ever forgotten.
+/// Writes the list of Regent's slots. A slot is recorded before it is created, so that none is ever
+/// forgotten.
 pub(crate) fn record_slots(
     options: &PostgresOptions,
     made: &BTreeSet<String>,
@@ -52,7 +52,7 @@ pub(crate) fn record_slots(
     durable::write_if_changed(&record_path(options), &text, owner)
 }
 
-/// A slot, and from where on it keeps WAL.
+/// A replication slot with its `restart_lsn`.
 struct ObservedSlot {
     slot: SlotStatus,
     restart_lsn: Option<Lsn>,
@@ -63,7 +63,7 @@ const SLOTS_SQL: &str = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
     coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn
   FROM (SELECT pg_is_in_recovery() AS in_recovery) r LEFT JOIN pg_replication_slots s ON true";
 
-/// The slots of this server, and whether it is a standby.
+/// Returns whether the local server is in recovery, and its slots.
 async fn read_local_slots(
     link: &SqlSession,
     by: Instant,
@@ -71,7 +71,7 @@ async fn read_local_slots(
     parse_slots(link.prepared_rows("read the slots", SLOTS_SQL, by).await?)
 }
 
-/// The same of another server, in one round trip.
+/// Returns whether a remote server is in recovery, and its slots, in one round trip.
 async fn read_remote_slots(
     link: &SqlSession,
     by: Instant,
@@ -97,7 +97,8 @@ fn parse_slots(rows: Vec<tokio_postgres::Row>) -> Result<(bool, Vec<ObservedSlot
     Ok((in_recovery, slots))
 }
 
-/// Makes one change. It is no error if another process was faster, or uses the slot again.
+/// Runs a statement that creates or drops a slot. It is not an error if another process did so
+/// first, or is using the slot again.
 async fn change_slot(
     link: &SqlSession,
     what: &'static str,
@@ -127,7 +128,8 @@ pub(crate) async fn ensure(
     let (in_recovery, seen) = read_local_slots(&link, by).await?;
     let slots: Vec<_> = seen.into_iter().map(|it| it.slot).collect();
     let recorded = pg.run_file_io(|options, _| recorded_slots(options)).await?;
-    // An earlier release kept no record. It surely made those slots that are wanted now.
+    // Older releases kept no record. Without one, assume that Regent created the slots that are
+    // required now.
     let is_there = |name: &String| slots.iter().any(|slot| slot.is_physical && slot.name == *name);
     let mut made = recorded.clone().unwrap_or_else(|| desired.clone());
     made.retain(is_there);
@@ -162,7 +164,8 @@ pub(crate) async fn ensure(
     }
 }
 
-/// Why the slot of the instance `me` at `source` is of no use to it; `None`: it is.
+/// Returns the reason why the slot of instance `me` on `source` is unusable, or `None` if it is
+/// usable.
 pub(crate) async fn upstream_slot_problem(
     pg: &Postgres,
     source: &SourceServer,
@@ -191,13 +194,12 @@ fn timeline_of(line: &TimelineHistory, at: Lsn) -> u32 {
     older.map_or(line.timeline, |ancestor| ancestor.timeline)
 }
 
-/// On a standby that was the primary: gives the slots that operators made there to `source`, the
-/// present primary. Each slot gets the position that it has here. Once `source` has it, it is
-/// dropped here. Returns the names of the slots that still keep WAL here.
+/// Moves operators' slots from this former primary to the current primary `source`, preserving each
+/// slot's LSN. Returns the names of the slots that still retain WAL here.
 ///
-/// The clients of these slots come back to the primary, so no client would ever release the WAL
-/// that is kept here. A slot that the primary has at a later position stays here: perhaps no other
-/// instance has the WAL between the two positions.
+/// The slots' consumers reconnect to the primary, so nothing would ever release the WAL retained
+/// here. A slot that the primary has at a later LSN stays here, because no other instance may have
+/// the WAL in between.
 pub(crate) async fn move_to_primary(
     pg: &Postgres,
     source: &SourceServer,
@@ -218,7 +220,8 @@ pub(crate) async fn move_to_primary(
     let is_foreign = |it: &ObservedSlot| {
         !is_ours(&it.slot.name) && !it.slot.is_active && it.slot.name != CONFLICT_DETECTION_SLOT
     };
-    // An earlier release may have made a slot with such a name, for an instance that was taken out.
+    // An older release may have created a slot with Regent's prefix for an instance that has since
+    // been removed.
     let may_move =
         |it: &ObservedSlot| it.slot.is_physical && !it.slot.name.starts_with(SLOT_PREFIX);
     let (physical, mut left): (Vec<_>, Vec<_>) = seen
@@ -261,7 +264,8 @@ pub(crate) async fn move_to_primary(
     Ok(left.into_iter().map(|it| it.slot.name).collect())
 }
 
-/// Whether `source` keeps WAL for a slot from this position on; it is made there if it is not there.
+/// Creates the slot on `source` if it is missing, and returns whether it retains WAL from the given
+/// LSN.
 async fn ensure_slot_on_primary(
     pg: &Postgres,
     source: &SourceServer,
@@ -299,7 +303,7 @@ async fn ensure_slot_on_primary(
             "cannot move this replication slot to the primary at its current position, so the \
              primary does not retain the WAL that the slot's consumer needs"
         );
-        // One at another position would hide that something is missing.
+        // Drop the new slot, because a slot at another LSN would hide that WAL is missing.
         let drop = async {
             let mut stream = ReplicationClient::open(&pg.options, source).await?;
             stream.command(&format!("DROP_REPLICATION_SLOT \"{name}\"")).await

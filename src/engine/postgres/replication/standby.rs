@@ -1,22 +1,23 @@
-//! Detach, recruit, follow, promote: the changes of the upstream that a standby receives WAL from.
+//! Changes a standby's upstream: detaching it, replaying its remaining WAL, following a new
+//! primary, and promoting it.
 //!
-//! **When nothing can be received any more.** It is not enough to erase the settings. The receiver
-//! process runs on. And the startup process may just have asked for a new one with the old
-//! settings, which is in no view until it runs. So these steps follow each other:
+//! Clearing `primary_conninfo` is not enough to stop receiving WAL. The WAL receiver keeps running,
+//! and the startup process may just have requested a new one with the old settings, which no view
+//! shows yet. So detaching has three steps:
 //!
-//! 1. The settings are erased on disk and reloaded.
-//! 2. The postmaster has read them and has signalled each of its children
-//!    ([`crate::postgres::config::reload`] says how that is known).
-//! 3. Two looks see no receiver process, and no startup process that waits for one
-//!    (`RecoveryWalStream`).
+//! - The settings are cleared on disk and reloaded.
+//! - The postmaster has read them and signalled all its children (see
+//!   [`crate::postgres::config::reload`]).
+//! - Two consecutive polls find no WAL receiver, and no startup process waiting for one
+//!   (`RecoveryWalStream`).
 //!
-//! A startup process that reads its settings late ends the receiver that it asked for before.
+//! A startup process that reads its settings late terminates the receiver that it requested
+//! earlier.
 //!
-//! **When all is replayed.** Received WAL is replayed when the replayed end has reached the
-//! received one. But received WAL may end inside a record, and after a restart the received end is
-//! not known. So there is a second sign. The startup process finds nothing more and sleeps until
-//! its next try (`RecoveryRetrieveRetryInterval`), and the replayed end stands still for longer
-//! than that sleep.
+//! Replay is complete when the replayed LSN reaches the received LSN. However, received WAL may end
+//! inside a record, and the received LSN is unknown after a restart. So replay also counts as
+//! complete when the startup process is sleeping for lack of WAL (`RecoveryRetrieveRetryInterval`)
+//! and the replayed LSN stays unchanged for longer than that sleep.
 
 use std::time::Duration;
 
@@ -41,12 +42,15 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::names::SYNC_NAMES_SETTING;
 use crate::postgres::wal::{pg_wal, timeline_history, unreplayed};
 
-/// Longer than `wal_retrieve_retry_interval`, which Regent sets to 100 ms.
+/// How long replay must be idle to count as complete. It exceeds `wal_retrieve_retry_interval`,
+/// which Regent sets to 100 ms.
 const REPLAY_IDLE_TIME: Duration = Duration::from_millis(130);
-/// The longest wait for preparations that a promotion can do without. Their connection queues behind all
-/// clients that reconnect. After this time the first commit needs another reload, and queues again.
+/// Longest wait for the optional preparation of the first commit during a promotion. Its connection
+/// queues behind all reconnecting clients. After this time the first commit needs another reload,
+/// and queues again.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// If replay stands still for so long while there is more WAL, it waits for a query.
+/// If replay makes no progress for this long although WAL remains, a conflicting query is assumed
+/// to block it.
 const REPLAY_BLOCKED_TIME: Duration = Duration::from_millis(100);
 
 const STANDBY_STATE_SQL: &str = "SELECT pg_is_in_recovery() AS in_recovery,
@@ -78,8 +82,9 @@ async fn read_standby_state(link: &SqlSession, by: Instant) -> Result<StandbySta
     })
 }
 
-/// Writes the erased settings. The sync names of a grant that came to nothing are erased too: no
-/// walsender of this server may still know them when the names of the next grant come.
+/// Durably removes the upstream from the settings. Also resets any `synchronous_standby_names` left
+/// by an aborted promotion, so that no WAL sender still has them when the next promotion sets its
+/// own.
 pub(crate) async fn clear_upstream(pg: &Postgres) -> Result<(), DiskError> {
     pg.modify_files(|options, programs| {
         let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
@@ -91,7 +96,8 @@ pub(crate) async fn clear_upstream(pg: &Postgres) -> Result<(), DiskError> {
     .await
 }
 
-/// The same without the sync: the caller calls [`synced`] afterwards.
+/// Removes the upstream from the settings without an fsync. The caller must call [`sync_settings`]
+/// afterwards.
 async fn clear_upstream_unsynced(pg: &Postgres) -> Result<(), DiskError> {
     pg.modify_files(|options, programs| {
         let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
@@ -107,7 +113,7 @@ async fn sync_settings(pg: &Postgres) -> Result<(), ChangeError> {
     Ok(pg.modify_files(|options, _| managed::sync(&options.data_dir)).await?)
 }
 
-/// Ends the stream, and returns when none can begin.
+/// Stops streaming, and returns once no new WAL receiver can start.
 pub(crate) async fn detach(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
@@ -128,13 +134,13 @@ async fn end_stream(
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    // The server need not wait for the disk. This function does, before it returns.
+    // The reload does not have to wait for the fsync, which completes before this function returns.
     clear_upstream_unsynced(pg).await?;
     end_receiver(pg, postmaster, by).await
 }
 
-/// Ends a stream, if there is one or `has_upstream`, and returns how far this run of the server has received
-/// WAL. Delays of the replay stay, because no role change waits for it.
+/// Stops streaming if an upstream is configured or in use, and returns the LSN received since the
+/// server started. Any replay delay is kept, because no role change is waiting.
 pub(crate) async fn stop_and_read_lsn(
     pg: &Postgres,
     has_upstream: bool,
@@ -160,7 +166,7 @@ pub(crate) async fn stop_and_read_lsn(
     Ok(now.received.map(|received| received.max(now.replayed)))
 }
 
-/// Steps 2 and 3, after the upstream was erased.
+/// Reloads the cleared settings, terminates the WAL receiver, and waits until no new one can start.
 async fn end_receiver(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
@@ -168,7 +174,8 @@ async fn end_receiver(
 ) -> Result<(), ChangeError> {
     let reload_request = reload::request_reload(pg, postmaster).await?;
     let link = pg.monitor(by).await?;
-    // The receiver is ended at once, not when the startup process gets to it: that may be paused.
+    // Terminate the receiver directly, because the startup process, which normally does so, may be
+    // paused.
     let end = async {
         let ended = read_standby_state(&link, by).await?.receiver_pid;
         if let Some(pid) = ended {
@@ -176,7 +183,8 @@ async fn end_receiver(
         }
         Ok::<_, ChangeError>(ended)
     };
-    // The looks below count only after the receiver was ended and the server has read the settings.
+    // The polls below are valid only after the receiver was terminated and the server has read the
+    // settings.
     let erased = reload::wait_for_reload(
         pg,
         postmaster,
@@ -227,7 +235,7 @@ async fn replay_all(
                     let sql = "SELECT pg_wal_replay_resume()::text";
                     link.rows("resume replay", sql, by).await?;
                 }
-                // The pause was asked for, but has not begun.
+                // A pause was requested, but has not taken effect yet.
                 WalReplayState::GoesOn => {}
             }
         }
@@ -245,7 +253,8 @@ async fn replay_all(
                 );
                 break now;
             }
-            // Replay waits for a query on this standby. A role change does not.
+            // A query on this standby is blocking replay. Terminate client sessions, because a role
+            // change must not wait for them.
             _ if !idle && since.elapsed() > REPLAY_BLOCKED_TIME => {
                 admission::terminate_client_sessions(pg, link, postmaster, by).await?;
                 since = Instant::now();
@@ -259,7 +268,7 @@ async fn replay_all(
     Ok(last.replayed)
 }
 
-/// Replays everything and says how far it reaches.
+/// Replays all WAL on a detached standby, and returns its final position.
 pub(crate) async fn replay_to_end(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
@@ -286,7 +295,8 @@ pub(crate) async fn follow(
     pg.modify_files(move |options, programs| {
         let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
         managed.set_upstream(&upstream, options);
-        // The names of a grant that came to nothing are erased here, too, as in [`erase`].
+        // Also reset any `synchronous_standby_names` left by an aborted promotion, as
+        // [`clear_upstream`] does.
         managed.reset_sync_standbys();
         managed.store_unsynced()
     })
@@ -295,7 +305,8 @@ pub(crate) async fn follow(
     sync_settings(pg).await
 }
 
-/// Leaves recovery.
+/// Promotes the standby to a timeline numbered at least `least`. It must be detached and reject
+/// clients.
 pub(crate) async fn promote(
     pg: &Postgres,
     least: u32,
@@ -318,7 +329,7 @@ pub(crate) async fn promote(
     }
     let link = pg.monitor(by).await?;
     let in_recovery = "SELECT pg_is_in_recovery() AS in_recovery";
-    // A server that was started after its receipt may still replay.
+    // A server that was restarted after its fence acknowledgement may still have WAL to replay.
     let now = read_standby_state(&link, by).await?;
     if unreplayed::check(pg, now.replayed, now.received).await.is_err() {
         replay_all(pg, &link, postmaster, by).await?;
@@ -329,10 +340,10 @@ pub(crate) async fn promote(
     })
     .await?;
     let leave = async {
-        // pg_promote's own wait is not used: it looks only ten times a second.
+        // The built-in wait of `pg_promote` is not used, because it polls only ten times a second.
         link.row("promote", "SELECT pg_promote(false)", by).await?;
         loop {
-            // The name of a WAL file cannot be asked for before recovery has ended.
+            // Poll only the recovery state, because `pg_walfile_name` fails during recovery.
             let row = link.prepared_row("read PostgreSQL's state", in_recovery, by).await?;
             if !get::<bool>(&row, "in_recovery")? {
                 return Ok::<(), ChangeError>(());
@@ -340,10 +351,12 @@ pub(crate) async fn promote(
             wait_for_next_poll(by, "recovery to end").await?;
         }
     };
-    // The session of the epoch sees the names meanwhile. If it cannot, writing the epoch says why.
+    // Meanwhile, prepare the session that will write the epoch by having it load
+    // `synchronous_standby_names`. A failure is reported when the epoch is written.
     let soon =
         Instant::now() + PREPARATION_TIMEOUT.min(by.saturating_duration_since(Instant::now()) / 2);
-    // The names that were set before are on disk before anything is acknowledged under them.
+    // The `synchronous_standby_names` set earlier are synced to disk before any commit is
+    // acknowledged under them.
     let ready = async {
         synchronous_standbys::ensure_loaded(pg, &names, postmaster, soon).await?;
         Ok::<(), ChangeError>(pg.epoch.prepare_for_names(&pg.options, &names, soon).await?)
@@ -370,7 +383,8 @@ pub(crate) async fn promote(
     Ok(TimelineSwitch { timeline, at })
 }
 
-/// Helps a standby that follows `upstream` and gets no stream: the upstream may have another address by now.
+/// Updates the connection settings of a standby that follows `upstream` but is not streaming, in
+/// case the upstream's address has changed.
 pub(crate) async fn refresh_upstream(
     pg: &Postgres,
     upstream: &Upstream,
@@ -380,15 +394,17 @@ pub(crate) async fn refresh_upstream(
         .run_file_io(|options, programs| ManagedSettings::load(&options.data_dir, programs.owner));
     let (was, now) = (managed.await?, managed::conninfo(upstream, &pg.options));
     let was = was.get(managed::PRIMARY_CONNINFO);
-    // D16: only a standby that was compared with this upstream has its name.
+    // The settings point to this upstream only if the standby has passed the timeline divergence
+    // check (D16) against it.
     if was != now && crate::postgres::replication::standby::points_to_upstream(was, upstream, pg) {
         follow(pg, upstream, postmaster).await?;
     }
     Ok(())
 }
 
-/// Whether these settings name `upstream`. Their other words may be those of an earlier release.
-/// A relay does not count, because the standby was never compared with it (D20).
+/// True if the host and port in `conninfo` are those of `upstream`. Other parameters are ignored,
+/// because an older release may have written them. An upstream for cascading replication (D20)
+/// never matches, because the standby's history was not compared with it.
 pub(crate) fn points_to_upstream(conninfo: &str, upstream: &Upstream, pg: &Postgres) -> bool {
     let place = |text: &str| text.split_once(" user=").map(|(place, _)| place.to_owned());
     !conninfo.contains(RELAYED_PREFIX)

@@ -1,36 +1,35 @@
-//! Changing whose acknowledgements a commit waits for, and proving that no older set does.
+//! Changes `synchronous_standby_names` and proves that the old set of standbys can no longer
+//! acknowledge commits. This is the sync set transition rule (D7).
 //!
-//! What this relies on, in PostgreSQL's `syncrep.c` and `walsender.c` (13 to 18):
+//! It relies on this behaviour of `syncrep.c` and `walsender.c` in PostgreSQL 13 to 18:
 //!
-//! 1. A commit waits if the shared flag `sync_standbys_defined` is set; the *checkpointer* sets it,
-//!    some time after a reload. A backend does not look at the names at all.
-//! 2. A *walsender* releases a commit. It judges by the names that it has itself read, over all
-//!    walsenders whose shared priority is not 0. Each walsender writes its own priority when it has
-//!    read the names. A walsender of priority 0 releases no commit and counts for none.
-//! 3. `pg_stat_replication.sync_priority` is that priority (or 0 before the first answer of the
-//!    standby, which does not count then either). In an `ANY` list it is 1 for every member, so
-//!    going from one list to the next directly leaves nothing to see, and for a moment a walsender
-//!    with one list counts members of the other: a commit could be released by a mixture that
-//!    satisfies neither.
+//! - A commit waits if the shared flag `sync_standbys_defined` is set. The checkpointer sets it
+//!   some time after a reload, and backends never read the names.
+//! - A WAL sender releases commits. It applies the names that it has itself read to all WAL senders
+//!   whose shared priority is not 0. Each sender updates its own priority when it reads the names.
+//!   A sender with priority 0 releases no commit and counts toward none.
+//! - `pg_stat_replication.sync_priority` shows that priority, or 0 before the standby's first
+//!   reply, when it does not count either. Every member of an `CATCH_ALL_LABEL` list has priority
+//!   1, so a direct change between two lists is invisible. For a moment, a commit could be released
+//!   by a mixture of standbys that satisfies neither list.
 //!
-//! So between two sets comes a third one, which no standby satisfies:
+//! So the change from S to S' passes through a set that no standby satisfies:
 //!
 //! ```text
 //!   S in force -> names = ANY 1 (regent_nobody) -> S' in force
-//!                 every walsender seen at priority 0: none holds S any more, none releases
-//!                 a probe commit is seen waiting:      the flag is set
+//!                 every WAL sender has priority 0: none still uses S or releases commits
+//!                 a probe commit is seen waiting:  the flag is set
 //! ```
 //!
-//! Then S' is written. Only walsenders that have read it have priority 1. The probe returns, and so
-//! does a canary that was begun after that: only walsenders that have read S' released them.
+//! After S' is written, only senders that have read it have priority 1. The probe commit returns,
+//! and so does a canary commit started afterwards, which only such senders can release.
 //!
-//! Commits wait for some milliseconds meanwhile. Another way was rejected: it ends all walsenders,
-//! so that each is younger than the reload. Commits then wait until every standby has connected
-//! again, for 100 ms. Whatever fails on the way, the names on disk are at least as strict as the
-//! stricter of the two sets.
+//! Commits wait a few milliseconds meanwhile. Terminating all WAL senders instead would block
+//! commits for the 100 ms that standbys need to reconnect. If a step fails, the names on disk are
+//! at least as strict as the stricter of the two sets.
 //!
-//! Logical subscribers wait for the slots of S' from the first step on. They get a change only when
-//! each member of S' has it, and a failover during the change asks a member of S' (D7).
+//! Logical subscribers wait for the slots of S' from the first step on. They receive a change only
+//! when every member of S' has it, and a failover during the transition consults a member of S'.
 
 use regent_core::mutant::{Mutant, leaves_out};
 use tokio::time::{Instant, timeout_at};
@@ -45,8 +44,9 @@ use crate::postgres::connection::link::{SqlSession, get, wait_for_next_poll};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::SYNC_NAMES_SETTING;
 
-/// Walsenders that may still act under old names: those of priority above 0, and those older than
-/// the reload that have no answer yet, whose priority does not show.
+/// Start of the query for WAL senders that may still use the old names: those with a priority above
+/// 0, and those that predate the reload and hide their priority because their standby has not
+/// replied yet.
 const STALE_SENDERS_SQL: &str = "SELECT pid, sync_priority FROM pg_stat_replication
   WHERE state <> 'backup' AND (sync_priority > 0 OR (flush_lsn IS NULL AND backend_start < ";
 
@@ -56,7 +56,8 @@ const LOCAL_COMMIT_SQL: &str = "BEGIN; SET LOCAL synchronous_commit = local;
 /// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK` requires.
 const PROBE_LOCK_CHECK_SQL: &str = "SELECT; LOCK TABLE regent.canary IN ROW EXCLUSIVE MODE NOWAIT";
 
-/// Writes the names, and returns when the postmaster has read them. Subscribers wait for the `coming` set.
+/// Writes `synchronous_standby_names` and waits until the postmaster has read it. Logical
+/// subscribers are made to wait for the `coming` set.
 async fn write_names(
     pg: &Postgres,
     (names, coming): (&SyncNames, &SyncNames),
@@ -75,10 +76,11 @@ async fn write_names(
     ensure_loaded(pg, &text, postmaster, by).await
 }
 
-/// Has the postmaster read `names`, which are on disk. A session that shows them is no proof that it did.
+/// Makes the postmaster load `names`, which are already on disk, and waits until it has. A session
+/// that shows them does not prove this.
 ///
-/// A standby that [`set`] told before is not told again: each process of the server would read all files once
-/// more, in the middle of a promotion.
+/// A reload that [`set`] has already requested on a standby is not repeated, because every server
+/// process would reread all files in the middle of a promotion.
 pub(crate) async fn ensure_loaded(
     pg: &Postgres,
     names: &str,
@@ -107,7 +109,8 @@ async fn is_probe_waiting(link: &SqlSession, by: Instant) -> Result<bool, Change
     Ok(get::<i64>(&link.row("check the agent's test commit", &sql, by).await?, "waiting")? > 0)
 }
 
-/// Returns when no walsender holds the old names and a commit is seen waiting.
+/// Sets names that no standby satisfies. Returns when no WAL sender uses the old names and a probe
+/// commit is seen waiting.
 async fn block_commits(
     pg: &Postgres,
     link: &SqlSession,
@@ -116,7 +119,7 @@ async fn block_commits(
     by: Instant,
 ) -> Result<(), ChangeError> {
     write_names(pg, (&SyncNames::Blocked, coming), postmaster, by).await?;
-    // What is forked from here on has read the new names.
+    // Every process forked after this point has the new names.
     let reloaded = server_time(link, by).await?;
     let unsettled = format!("{STALE_SENDERS_SQL}'{reloaded}'))");
     let patience = Instant::now() + by.saturating_duration_since(Instant::now()) / 2;
@@ -130,7 +133,8 @@ async fn block_commits(
             return Ok(());
         }
         if !old.is_empty() && !ended && Instant::now() > patience {
-            // A walsender that is stuck in a send does not get to its settings. A new one has them.
+            // A WAL sender that is stuck sending does not reload its settings. Terminate it, since
+            // its replacement starts with the new ones.
             for row in &old {
                 let pid = get::<i32>(row, "pid")?;
                 postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
@@ -142,7 +146,7 @@ async fn block_commits(
     }
 }
 
-/// Writes some WAL, which makes each standby answer.
+/// Writes some WAL with a local commit, which makes each standby reply.
 pub(crate) async fn prompt_standby_replies(
     link: &SqlSession,
     by: Instant,
@@ -153,9 +157,9 @@ pub(crate) async fn prompt_standby_replies(
     Ok(done.map_err(|_| ChangeError::TimedOut("a local commit to complete"))??)
 }
 
-/// Waits until the probe has returned. A walsender that has read new names releases no commit
-/// before the next answer of its standby. An idle standby answers once a second, so small commits
-/// make it answer.
+/// Waits until the probe commit returns. A WAL sender that has read new names releases no commit
+/// before its standby's next reply. An idle standby replies only once a second, so small commits
+/// are used to prompt it.
 async fn wait_for_probe(pg: &Postgres, link: &SqlSession, by: Instant) -> Result<(), ChangeError> {
     while pg.probe.is_running().await {
         prompt_standby_replies(link, by).await?;
@@ -163,13 +167,15 @@ async fn wait_for_probe(pg: &Postgres, link: &SqlSession, by: Instant) -> Result
             .await?;
     }
     match pg.probe.wait(by).await {
-        // The probe's session was ended from outside. The canary is the proof anyway.
+        // Something terminated the probe's session. That is harmless, because the canary commit
+        // provides the proof.
         Ok(_) | Err(CommitError::Sql(_)) => Ok(()),
         Err(e) => Err(e.into()),
     }
 }
 
-/// Puts `names` in force and proves it.
+/// Sets `synchronous_standby_names` to `names`, and on a primary proves that the new value is in
+/// force.
 pub(crate) async fn set(
     pg: &Postgres,
     names: &SyncNames,
@@ -187,11 +193,10 @@ pub(crate) async fn set(
         .row("read PostgreSQL's state", "SELECT pg_is_in_recovery() AS in_recovery", by)
         .await?;
     if get::<bool>(&state, "in_recovery")? {
-        // Nothing commits on a standby. The session of the first commit after a promotion sees
-        // whether the server has read the names (`Lane::run_under`). A walsender that has not read
-        // them yet still has those of a standby. No instance satisfies those, so this walsender
-        // releases no commit.
-        // Until the promotion syncs the file (`standby::promote`), nothing relies on it.
+        // Nothing commits on a standby, so no proof is needed yet. The first commit after a
+        // promotion checks that the server has read the names (`Lane::run_with_names`). A WAL
+        // sender that has not read them still has a standby's names, which no instance satisfies,
+        // so it releases no commit. Nothing relies on the file until the promotion syncs it.
         let names = names.clone();
         pg.modify_files(move |options, programs| {
             let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
@@ -203,13 +208,14 @@ pub(crate) async fn set(
             Some(reload::request_reload(pg, postmaster).await?);
         return Ok(());
     }
-    // From here on commits of clients wait, and connections may run out. So the sessions that are
-    // needed are opened first.
+    // Open the required sessions first. Once client commits start to wait, the server may run out
+    // of connections.
     for session in [&pg.probe, &pg.canary] {
         session.open(&pg.options, by).await?;
     }
-    // Without the probe the change cannot finish, and all commits would wait for as long as the lock is held.
-    // A block must not wait for anything (H7).
+    // If the probe's table is locked, the change cannot finish and all commits would wait for as
+    // long as the lock is held. Blocking commits skips this check, because the recovery point
+    // deadline (H7) does not allow any wait.
     if matches!(names, SyncNames::Any { .. }) {
         let checked =
             timeout_at(by, link.execute("lock the table for test commits", PROBE_LOCK_CHECK_SQL))

@@ -1,11 +1,14 @@
-//! D16: no standby streams from a primary whose history it has left.
+//! The timeline divergence check (D16): a standby streams only from an instance that has all of the
+//! standby's WAL.
 //!
 //! ```text
-//! timeline 1   ──────────┬────────────▶ the standby's end, which it reports as flushed
-//! timeline 2             └──c──c──▶     commits that it does not have, and acknowledges
+//! timeline 1   ──────────┬────────────▶ the standby's WAL end, which it reports as flushed
+//! timeline 2             └──c──c──▶     commits that the standby lacks but would acknowledge
 //! ```
-//! A stream begins at the beginning of a segment. So a primary serves a standby that went beyond the fork
-//! within the fork's segment, and compares the standby's position with its own commits by number alone.
+//!
+//! Streaming starts at the beginning of a segment, so PostgreSQL accepts a standby that passed the
+//! fork within the fork's segment. The primary compares only LSNs, and would treat its own commits
+//! as acknowledged by that standby.
 
 use std::io;
 
@@ -24,7 +27,8 @@ use crate::postgres::pgdata::pg_control;
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 use crate::postgres::wal::{pg_wal, waldump};
 
-/// Whether `upstream` has all WAL of this running standby. A stream from another instance ends first.
+/// True if `upstream` has all WAL of this running standby. Any stream from another instance is
+/// stopped first.
 pub(crate) async fn may_follow(
     pg: &Postgres,
     upstream: &Upstream,
@@ -60,7 +64,8 @@ async fn compare(
         timeline_history::read_history(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?)
     });
     let own = own.await?;
-    // An absent copy may have followed its source to the number that a takeover has chosen.
+    // Equal timeline numbers do not imply equal histories with an external primary. A standby that
+    // missed the takeover may have followed its source to the number that the takeover chose.
     let line = if theirs.timeline == own.timeline && pg.options.borrowed().is_none() {
         own.clone()
     } else {
@@ -71,16 +76,18 @@ async fn compare(
     if received.is_some_and(has) {
         return Ok(true);
     }
-    // What it has received may end inside a record, and a server that has not streamed does not know it.
+    // Fall back to the WAL on disk. The received LSN may lie inside a record, and is unknown if the
+    // server has not streamed yet.
     let dir = &pg.options.data_dir;
     let cluster = pg_control::read(dir, pg.programs()).await?;
-    // PostgreSQL refuses another cluster by itself, and says so.
+    // PostgreSQL itself rejects an upstream of another cluster, with a clear error.
     if cluster.system_identifier != theirs.system_identifier
         || has(waldump::end_of_wal(dir, pg.programs(), &cluster).await?.0)
     {
         return Ok(true);
     }
-    // A standby may still replay, and has no fork yet.
+    // An upstream that is still a standby may have more WAL to replay, so divergence is not
+    // established yet.
     let is_primary =
         identify_system::is_primary(&mut stream).await.map_err(ChangeError::Upstream)?;
     match is_primary || theirs.timeline > own.timeline {

@@ -1,4 +1,5 @@
-//! What the agent's own commit waits for, as `pg_stat_activity` has it: a disk, standbys, or a lock.
+//! Finds out from `pg_stat_activity` what the agent's canary commit is waiting for: the disk,
+//! standbys or a lock.
 
 use tokio::time::Instant;
 
@@ -6,8 +7,8 @@ use crate::error::SqlError;
 use crate::facts::CommitWaitCause;
 use crate::postgres::connection::link::{SqlSession, get};
 
-/// The canary's session, and the holders of the lock that it waits for. A prepared transaction has
-/// no process: the server numbers its holder 0.
+/// Selects the canary session's wait event and the holders of any lock that it waits for. A
+/// prepared transaction has no process, so its pid is reported as 0.
 const WAIT_EVENT_SQL: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, coalesce(a.wait_event, '') AS event,
   CASE WHEN a.wait_event_type = 'Lock' THEN concat_ws(', ',
     (SELECT string_agg(format('process %s (%s, %s)', b.pid, coalesce(b.usename::text, b.backend_type),
@@ -21,11 +22,11 @@ const WAIT_EVENT_SQL: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, co
     AND strpos(a.query, 'regent.canary') > 0 AND strpos(a.query, 'WHERE id = 1') > 0
   ORDER BY a.xact_start LIMIT 1";
 
-/// Locks inside the server that are held while WAL is written and synced. Older versions end the names
-/// with `Lock`.
+/// Lightweight locks that are held while WAL is written and synced. Older versions append `Lock` to
+/// these names.
 const WAL_LWLOCKS: [&str; 2] = ["WALWrite", "ControlFile"];
 
-/// Asks once; `None`: no such session waits.
+/// Returns what the canary commit is waiting for, or `None` if no such commit is running.
 pub(crate) async fn canary_wait_cause(
     link: &SqlSession,
     by: Instant,

@@ -1,4 +1,5 @@
-//! [`Site`] and its sessions as a capability.
+//! Implements the engine-independent traits for active-active pairs by delegating to
+//! [`PostgresSite`] and its sessions.
 
 use regent_core::id::{Epoch, ServiceName};
 use regent_core::site::checks::HandoverReadiness;

@@ -1,7 +1,8 @@
-//! The transactions that a lost site has acknowledged and the other site never got, as one JSON line for each
-//! changed row (docs/two-sites.md). They are read from the trailing slot, which stays as it is.
+//! Exports the transactions that a lost site (one half of an active-active pair) acknowledged but
+//! the other site never received, as one JSON line per changed row (docs/two-sites.md).
 //!
-//! The messages are those of version 1 in PostgreSQL's "Logical Replication Message Formats".
+//! They are read from the trailing slot without advancing it, in version 1 of PostgreSQL's "Logical
+//! Replication Message Formats".
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,10 +22,10 @@ use crate::postgres::connection::link::get;
 use crate::postgres::pgdata::durable;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// From 1970 to 2000, where PostgreSQL's times begin.
+/// PostgreSQL's timestamp origin (2000-01-01), in milliseconds since the Unix epoch.
 const EPOCH_OF_POSTGRES_MS: i64 = 946_684_800_000;
 
-/// The rest of a message.
+/// A cursor over the unread bytes of a logical replication message.
 struct MessageReader<'a>(&'a [u8]);
 
 impl MessageReader<'_> {
@@ -45,7 +46,8 @@ impl MessageReader<'_> {
         self.take::<1>().map(|_| name)
     }
 
-    /// A large value that an update has not changed is left out. Of a key, only its columns have values.
+    /// Decodes a tuple into a JSON object. Unchanged TOAST values are omitted, as are the NULL
+    /// non-key columns of a key tuple.
     fn tuple(&mut self, columns: &[String], is_key: bool) -> Option<Value> {
         let mut values = Map::new();
         for column in columns.get(..usize::from(u16::from_be_bytes(self.take()?)))? {
@@ -62,14 +64,14 @@ impl MessageReader<'_> {
     }
 }
 
-/// Turns messages into lines, and counts.
+/// Converts logical replication messages into JSON lines, and counts transactions and rows.
 #[derive(Default)]
 struct ChangeDecoder {
     /// Transactions that commit before this position have reached the other site.
     after: Lsn,
-    /// The name and the columns of each table.
+    /// The name and column names of each table, by relation OID.
     tables: BTreeMap<[u8; 4], (String, Vec<String>)>,
-    /// The present transaction: where it commits, and when.
+    /// Commit LSN and commit time (Unix milliseconds) of the current transaction.
     commit: (Lsn, i64),
     last_counted_commit: Option<Lsn>,
     transaction_count: u64,
@@ -77,7 +79,8 @@ struct ChangeDecoder {
 }
 
 impl ChangeDecoder {
-    /// The line for a message, if it has one; `None`: the message is malformed.
+    /// Decodes one message. Returns `Some(None)` if it produces no output line, and `None` if it is
+    /// malformed.
     fn read(&mut self, message: &[u8]) -> Option<Option<Value>> {
         let mut fields = MessageReader(message);
         let action = match fields.take()? {
@@ -123,7 +126,7 @@ impl ChangeDecoder {
 }
 
 impl PostgresSiteSession {
-    /// The timelines of this primary, with their ends.
+    /// Returns the timelines of this primary, each with the LSN at which it ends.
     async fn history(&self) -> Result<Vec<(u32, Lsn)>, SiteError> {
         let sql = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8) AS line";
         let name: String = get(&self.row("read the timeline", sql).await?, "line")?;
@@ -135,11 +138,12 @@ impl PostgresSiteSession {
         Ok(ancestors.chain([(own, Lsn(u64::MAX))]).collect())
     }
 
-    /// Writes the own transactions that the other site has not heard into a synced file that is named by
-    /// `epoch`. The database then counts as empty, so that no gate opens before a refill.
+    /// Writes the local transactions that the other site has not received to a synced file named
+    /// after `epoch`. The database is marked as incomplete, so that no write gate opens before a
+    /// reload.
     ///
     /// # Errors
-    /// [`SiteError`], also if this server has not kept all of them.
+    /// Fails on a SQL or disk error, or if this server has not retained all those transactions.
     pub async fn export(
         &self,
         heard: AppliedPosition,

@@ -1,4 +1,7 @@
-//! What the agent does in its site's own database: gates, barriers, beats and records.
+//! The agent's operations in its own half (site) of an active-active pair: write gates, handover
+//! barriers and heartbeats.
+//!
+//! A write gate determines whether this site accepts writes for a partition.
 
 use regent_core::id::{Epoch, Revision, ServiceName};
 use regent_core::role::{HolderInstant, MachineBoot};
@@ -16,7 +19,8 @@ use crate::postgres::connection::link::get;
 const OWN_SITE_FILTER: &str = "number = (SELECT number FROM regent.site)";
 const OTHER_SITE_FILTER: &str = "number <> (SELECT number FROM regent.site)";
 
-/// The statement for one sentence about the rows `name, why` of a view; empty: it has none.
+/// Returns a query that summarizes the `name, why` rows of `view` in one sentence. The result is
+/// empty if the view has no rows.
 pub(super) fn problem_summary_sql(view: &str) -> String {
     format!(
         "SELECT concat(string_agg(concat('table ' || array_to_string(names[:5], ', ')
@@ -28,7 +32,7 @@ pub(super) fn problem_summary_sql(view: &str) -> String {
     )
 }
 
-/// `bigint` holds the bits of an unsigned number.
+/// Reads a heartbeat from two `bigint` columns, which store the bits of unsigned numbers.
 fn heartbeat_from_row(
     row: &Row,
     boot: &'static str,
@@ -53,10 +57,11 @@ fn gate_to_sql(gate: &WriteGate) -> String {
     format!("({value}, {name}, {owner}, {is_open}, '{{{incarnation}, {revision}}}')")
 }
 
-/// Each function returns a [`SiteError`] if the server refuses, or does not answer in time.
+/// Each method returns a [`SiteError`] if the server rejects a statement or does not respond in
+/// time.
 #[allow(clippy::missing_errors_doc)]
 impl PostgresSiteSession {
-    /// Records the order, and sets the gates.
+    /// Records the coordinators' command in the database, and sets the write gates accordingly.
     pub async fn apply_order(
         &self,
         me: &ServiceName,
@@ -81,7 +86,7 @@ impl PostgresSiteSession {
         })
     }
 
-    /// The partitions that have this flag in `regent.partition`.
+    /// Returns the partitions for which the boolean column `flag` of `regent.partition` is true.
     pub(super) async fn partitions_with_flag(&self, flag: &str) -> Result<Vec<u32>, SiteError> {
         let sql =
             format!("SELECT ARRAY(SELECT value FROM regent.partition WHERE {flag}) AS values");
@@ -89,7 +94,8 @@ impl PostgresSiteSession {
         Ok(values.into_iter().map(i32::cast_unsigned).collect())
     }
 
-    /// Refuses a database that was installed as another site, or that knows partitions which the order lacks.
+    /// Fails if the database was set up as a different site, or has partitions that the
+    /// coordinators' command does not declare.
     pub async fn check_site_identity(
         &self,
         me: &ServiceName,
@@ -116,7 +122,8 @@ impl PostgresSiteSession {
         Err(SiteError::Unfit(why))
     }
 
-    /// What is wrong with the tables; empty: nothing.
+    /// Describes the tables whose write guards are missing or outdated. Returns an empty string if
+    /// there are none.
     pub async fn guard_problems(&self) -> Result<String, SiteError> {
         let sql = "SELECT to_regclass('regent.outdated') IS NOT NULL AS is_there";
         let views = match get(&self.row("check the tables' write guards", sql).await?, "is_there")?
@@ -130,7 +137,8 @@ impl PostgresSiteSession {
         )?)
     }
 
-    /// What the database has recorded.
+    /// Reads the recorded partition owners, whether the data is complete, and any durable promise
+    /// to stop applying the other site's changes.
     pub async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError> {
         let sql = "SELECT value, p.incarnation, p.revision, owner = s.name AS is_own
           FROM regent.partition p, regent.site s";
@@ -154,7 +162,8 @@ impl PostgresSiteSession {
         Ok(SiteInventory { grants, is_whole: get(&row, "is_whole")?, detached_at: promised })
     }
 
-    /// The writers of a partition, and the guards. The caller adds the echo.
+    /// Checks a partition's open write transactions and the write guards before its gate is closed.
+    /// The caller fills in `echo_ms`.
     pub async fn check_before_closing(&self, value: u32) -> Result<HandoverReadiness, SiteError> {
         let sql = format!(
             "SELECT coalesce(bool_or(pid IS NULL), false) AS has_prepared,
@@ -172,14 +181,15 @@ impl PostgresSiteSession {
         })
     }
 
-    /// Returns when a partition with a shut gate has no writer. It ends those that take longer than `ms`, and
-    /// returns their number.
+    /// Waits until a partition whose write gate is closed has no writers. Terminates those that
+    /// take longer than `ms` milliseconds, and returns their number.
     pub async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError> {
         let sql = format!("SELECT regent.drain({value}, {ms}) AS ended");
         Ok(get(&self.row("wait for the partition's writers to finish", &sql).await?, "ended")?)
     }
 
-    /// Commits the barrier of a hand-over.
+    /// Commits the handover barrier, a marker that follows this site's last write to the partitions
+    /// being moved.
     pub async fn put_barrier(
         &self,
         Epoch { incarnation, revision }: Epoch,
@@ -211,7 +221,8 @@ impl PostgresSiteSession {
         Ok((number("incarnation")?, number("revision")?) == (epoch.incarnation, epoch.revision.0))
     }
 
-    /// A barrier says nothing of a table that the subscription does not have.
+    /// Fails unless the subscription includes every replicated table, because a barrier proves
+    /// nothing about a missing one.
     pub async fn check_all_tables_subscribed(&self) -> Result<(), SiteError> {
         let sql = "SELECT (SELECT array_to_string(lacks, ', ') FROM regent.subscription) AS lacks";
         match get::<Option<String>>(&self.row("check the subscription", sql).await?, "lacks")? {
@@ -226,7 +237,8 @@ impl PostgresSiteSession {
         }
     }
 
-    /// Commits a beat, which the caller has read from its clock before.
+    /// Commits a heartbeat with a time that the caller read beforehand. Returns the other site's
+    /// latest heartbeat, and the latest one that it has echoed.
     pub async fn commit_heartbeat(
         &self,
         SiteHeartbeat { boot, at }: SiteHeartbeat,
@@ -251,12 +263,13 @@ impl PostgresSiteSession {
         })
     }
 
-    /// Ends the stream from the other site for good, and drops the slots that this site kept for it. Returns
-    /// how far the stream had come.
+    /// Durably promises to apply no more changes from the other site, and drops the slots kept for
+    /// it. Returns the last position and heartbeat received.
     pub async fn detach_permanently(
         &self,
     ) -> Result<(AppliedPosition, Option<SiteHeartbeat>), SiteError> {
-        // An approved loss can undo the refill that the log knows of.
+        // Check the database itself, because a failover with approved data loss can undo a reload
+        // that the Raft log records.
         let row = self.row("read the site's state", "SELECT is_whole FROM regent.site").await?;
         if !get::<bool>(&row, "is_whole")? {
             let why = "this site does not have a complete copy of the data, so it cannot take over \

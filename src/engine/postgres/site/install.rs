@@ -1,9 +1,10 @@
-//! `regent partitions add`: makes two databases the sites of a pair, and guards and replicates the tables
-//! that are new. `migrated.rs` then looks at the older ones. It runs as a superuser, and may be
-//! repeated after any interruption.
+//! Implements `regent partitions add`, which makes two databases the sites (halves) of an
+//! active-active pair, and adds write guards and replication to new tables. It runs as a superuser
+//! and can be repeated after any interruption.
 //!
-//! - **Empty tables** refuse writes until both subscriptions know them. No refill is needed.
-//! - **Tables with rows** need one site that owns everything. The other site is refilled from it.
+//! - Empty tables reject writes until both subscriptions include them, so no reload is needed.
+//! - Tables with rows require one site to own all partitions. The other site is then reloaded from
+//!   it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,60 +26,63 @@ use crate::postgres::connection::link::get;
 use crate::postgres::names::SITE_LINK_ROLE;
 use crate::postgres::partitions::{SEARCH_PATH_RULE, SchemaCatalog, TableKind, check};
 
-/// How often the command looks for a stopped stream, ten times a second.
+/// Number of polls, 100 ms apart, while waiting for a stopped subscription to resume.
 const SUBSCRIPTION_POLLS: u32 = 100;
 const SCHEMA: &str = include_str!("schema.sql");
-/// Clients queue behind a statement that waits for a table's lock, so it gives up soon and tries again.
+/// Session settings. The lock timeout is short and statements are retried, because clients queue
+/// behind a statement that waits for a table lock.
 const SESSION_SETTINGS_SQL: &str = "SET search_path = pg_catalog; SET standard_conforming_strings = on;
   SET lock_timeout = '200ms'; SET statement_timeout = 0; SET row_security = off; SET synchronous_commit = on;
   SET default_transaction_isolation = 'read committed'; SET password_encryption = 'scram-sha-256'";
 const LOCK_TRIES: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// What the command is asked to do.
+/// The inputs of `regent partitions add`.
 pub struct AddTablesRequest<'a> {
-    /// The declaration.
+    /// The declaration of the active-active pair.
     pub spec: &'a PairSpec,
-    /// A superuser of each site, and the address of its primary; `None`: the site is lost.
+    /// A superuser login and the primary's address for each site. `None` if that site is lost.
     pub sites: [Option<(DsnLogin, String)>; 2],
     /// The site that owns all partitions, if one does.
     pub sole_owner: Option<PairSide>,
-    /// Rows of the other site in new tables may be replaced.
+    /// True if existing rows in the other site's new tables may be replaced.
     pub discard: bool,
 }
 
-/// What it has done.
+/// The changes that `regent partitions add` made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddTablesOutcome {
     /// The tables that are replicated from now on.
     pub tables: Vec<String>,
-    /// The tables whose guards were put back.
+    /// The tables whose write guards were repaired.
     pub repaired_tables: Vec<String>,
-    /// The site that is refilled for it.
+    /// The site that must be reloaded to receive the new tables' rows, if any.
     pub site_to_refill: Option<PairSide>,
-    /// Set if the rows of migrated tables are not equal yet. The command must be repeated after the refills.
+    /// Set if the rows of migrated tables are not yet known to be equal. The command must then be
+    /// repeated after the sites are reloaded.
     pub pending_sync: Option<PendingSiteSync>,
 }
 
-/// One site's database as it was found.
+/// A superuser connection to one site's database, with the state that it had when the command
+/// began.
 pub(super) struct SiteDatabase {
     pub side: PairSide,
     pub name: String,
-    /// The login and the address of its primary.
+    /// The login and the address of the site's primary.
     pub login_and_address: (DsnLogin, String),
     client: Client,
     _connection: ConnectionTask,
-    /// Whether each table that must be replicated is shared.
+    /// The tables that must be replicated, each with whether it is shared.
     desired_tables: BTreeMap<String, bool>,
     local_tables: Vec<String>,
-    /// `None`: the schema `regent` is missing.
+    /// State of the installed `regent` schema, or `None` if it is missing.
     installed: Option<InstalledSchema>,
 }
 
 struct InstalledSchema {
     password: String,
     is_ready: bool,
-    /// It has the data, and has never had an order.
+    /// True if this site has the data and has never received a command from the coordinators.
     is_initial_source: bool,
     is_subscribed: bool,
     published: BTreeMap<String, bool>,
@@ -216,8 +220,8 @@ impl SiteDatabase {
         }))
     }
 
-    /// A migration stops the stream into the site that gets it last. The agent starts that stream again
-    /// within seconds, so a command that follows the migration at once waits for it.
+    /// Waits for the subscription to be enabled, and returns whether it is. A migration stops
+    /// replication into the site that is migrated last, and the agent restarts it within seconds.
     async fn wait_for_subscription(
         &self,
         say: &(dyn Fn(String) + Sync),
@@ -244,7 +248,7 @@ impl SiteDatabase {
             .map_err(|source| SqlError::Statement { what: "read the site's state", source })
     }
 
-    /// Runs statements as one transaction, and again if a lock was not free.
+    /// Runs statements as one transaction, retrying after a lock timeout.
     pub(super) async fn run(&self, what: &'static str, sql: &str) -> Result<(), SiteError> {
         let mut tries = 0;
         loop {
@@ -272,7 +276,7 @@ impl SiteDatabase {
         self.installed.as_ref().is_some_and(|it| it.published.contains_key(table))
     }
 
-    /// The first of these tables that has a row.
+    /// Returns the first of `tables` that contains a row.
     async fn first_nonempty_table<'t>(
         &self,
         tables: impl Iterator<Item = &'t String>,
@@ -286,7 +290,8 @@ impl SiteDatabase {
         Ok(None)
     }
 
-    /// With `has_data`, all gates are open from the start, so that the application goes on writing.
+    /// Installs the `regent` schema. With `has_data`, all write gates start open, so that the
+    /// application can keep writing.
     async fn install(
         &self,
         spec: &PairSpec,
@@ -331,7 +336,8 @@ impl SiteDatabase {
         self.run("install the schema regent", "COMMIT").await
     }
 
-    /// Guards these tables, and then the shared ones: their guards depend on the tables that refer to them.
+    /// Adds write guards to `tables` and then refreshes those of the shared tables, which depend on
+    /// the tables that reference them.
     async fn add_write_guards(
         &self,
         spec: &PairSpec,
@@ -366,7 +372,7 @@ fn regclasses<'t>(tables: impl Iterator<Item = &'t String>) -> String {
     format!("ARRAY[{}]::regclass[]", tables.map(|it| literal(it)).collect::<Vec<_>>().join(", "))
 }
 
-/// Refuses schemas that differ, and tables that would change their kind.
+/// Fails if the two sites' schemas differ, or if a replicated table would change its kind.
 async fn check_schemas_match(sites: &[SiteDatabase]) -> Result<(), SiteError> {
     let mut shapes = Vec::new();
     for site in sites {
@@ -392,10 +398,11 @@ async fn check_schemas_match(sites: &[SiteDatabase]) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// Does it. `say` hears of each step.
+/// Sets up both sites and adds the new tables. `say` receives a progress message for each step.
 ///
 /// # Errors
-/// [`SiteError`]. What was done stays, and a second run does the rest.
+/// Fails if a check or a statement fails. Completed steps remain in effect, and another run does
+/// the rest.
 pub async fn add(
     request: AddTablesRequest<'_>,
     say: &(dyn Fn(String) + Sync),
@@ -449,7 +456,8 @@ pub async fn add(
         added
             .repaired_tables
             .extend(mended.into_iter().map(|table| format!("{table} in {}", site.name)));
-        // New tables are empty. A refill from the only owner makes each table equal.
+        // Record the tables that are known to be equal: new tables are empty, and a reload from the
+        // sole owner makes every table equal.
         let is_new =
             format!("coalesce(pg_partition_root(id), id) = ANY ({})", regclasses(new.iter()));
         let is_filled = added.site_to_refill.is_some() || sites.len() == 1;
@@ -485,7 +493,7 @@ async fn add_empty(
     Ok(())
 }
 
-/// Returns the site whose rows count.
+/// Adds tables that may contain rows. Returns the site whose rows are kept.
 async fn add_with_rows(
     spec: &PairSpec,
     sites: &[SiteDatabase],
@@ -525,7 +533,7 @@ async fn add_with_rows(
     {
         site.install(spec, &password, site.side == source.side).await?;
     }
-    // From here on the other site refuses hand-overs, because it does not receive these tables.
+    // From here on the other site rejects handovers, because its subscription lacks these tables.
     if let Some(other) = other {
         other.add_write_guards(spec, new, false).await?;
     }
@@ -540,7 +548,7 @@ async fn add_with_rows(
         ));
     }
     source.add_write_guards(spec, new, false).await?;
-    // An agent that finds no subscription asks for a refill.
+    // An agent that finds no subscription requests a reload.
     for site in sites {
         site.run("drop the subscription", "SELECT regent.forget()").await?;
     }

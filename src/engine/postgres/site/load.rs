@@ -1,12 +1,14 @@
-//! The rows of one table in a refill. The site's writers go on meanwhile, and none of them may fail.
+//! Loads one table during a reload (refill) from the other half of an active-active pair, without
+//! making concurrent local writers fail.
 //!
-//! - A divided table is **replaced**: the other site's rows are deleted and copied. No writer refers to them.
-//! - A shared table is **merged**: only the rows that differ change. A writer's key check would fail on a row
-//!   that was deleted and inserted again.
+//! - A divided table is replaced: the other site's rows are deleted and copied again. No local
+//!   writer references them.
+//! - A shared table is merged: only differing rows change, because a writer's foreign key check
+//!   would fail on a row that was deleted and reinserted.
 //!
-//! Stored rows need not meet their constraints: one may be `NOT VALID`, or depend on the time. After such a
-//! violation the table is merged, which leaves equal rows alone. If a row that differs violates it too, the
-//! constraint is dropped until the end of the refill's transaction. Only then is a table locked.
+//! Stored rows may violate a constraint that is `NOT VALID` or depends on the time. After such a
+//! violation the table is merged, which leaves equal rows alone. If a differing row violates it
+//! too, the constraint is dropped until the end of the transaction. Only that locks the table.
 
 use std::time::Duration;
 
@@ -24,15 +26,19 @@ const LOCK_TRIES: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(300);
 const INCOMING_TABLE: &str = "pg_temp.regent_incoming";
 
-/// Shared tables come last, because writers may wait for their changed rows until the commit.
+/// Lists the replicated tables. Shared tables come last, because writers may have to wait for their
+/// changed rows until the commit.
 const TABLES_SQL: &str =
     "SELECT id::text AS name, is_shared, columns FROM regent.tables ORDER BY is_shared, 1";
-/// Each value must read as it was printed, whatever the defaults of the two databases are.
+/// Settings that make each value parse as it was printed, whatever the defaults of the two
+/// databases.
 const FORMAT_SETTINGS_SQL: &str =
     "SET lc_monetary = 'C'; SET xmloption = content; SET array_nulls = on";
-/// The statistics know nothing of the rows that this transaction has loaded.
+/// Disables nested loops, because the planner's statistics do not include the rows that this
+/// transaction has loaded.
 const PLANNER_SETTINGS_SQL: &str = "SET LOCAL enable_nestloop = off";
-/// The facts of the table `$table` in this site. Its owner's search path is the best guess of the writers'.
+/// Reads the privileges, key columns and search path for the local table `$table`. The owner's
+/// search path is the best guess at the writers'.
 const LOCAL_TABLE_SQL: &str = r#"SELECT has_table_privilege(c.oid, 'UPDATE') AS may_update,
     has_database_privilege(current_database(), 'TEMPORARY') AS may_merge,
     ARRAY(SELECT quote_ident(attname) FROM pg_index JOIN pg_attribute ON attrelid = indrelid
@@ -49,8 +55,8 @@ const LOCAL_TABLE_SQL: &str = r#"SELECT has_table_privilege(c.oid, 'UPDATE') AS 
       ORDER BY setrole DESC, setdatabase DESC LIMIT 1), '"$user", public'),
       '"$user"', relowner::regrole::text) AS path
   FROM pg_class c WHERE c.oid = $table::regclass"#;
-/// The constraint of an error's schema, domain, table, constraint and column.
-/// A leaf has it from its parent, and a domain perhaps from its base.
+/// Finds the violated constraint from an error's schema, domain, table, constraint and column. A
+/// leaf partition inherits it from its parent, and a domain may inherit it from its base type.
 const VIOLATED_CONSTRAINT_SQL: &str = "WITH RECURSIVE domains (id) AS (
       SELECT oid FROM pg_type WHERE (typnamespace, typname) = (to_regnamespace(quote_ident($1)), $2)
       UNION SELECT typbasetype FROM pg_type JOIN domains ON oid = id AND typtype = 'd'),
@@ -62,11 +68,10 @@ const VIOLATED_CONSTRAINT_SQL: &str = "WITH RECURSIVE domains (id) AS (
     AND (contype = 'c' AND conname = $4 OR contype = 'n' AND NOT convalidated
       AND conkey[1] = (SELECT attnum FROM pg_attribute WHERE (attrelid, attname) = (conrelid, $5)))
   ORDER BY convalidated LIMIT 1";
-/// A constraint in words that are the same in both sites.
+/// SQL expression that identifies a constraint by names, so that it is the same at both sites.
 const CONSTRAINT_IDENTITY_SQL: &str = "format('%I of %s', conname,
   CASE conrelid WHEN 0 THEN contypid::regtype::text ELSE conrelid::regclass::text END)";
 
-/// A replicated table.
 pub(super) struct ReplicatedTable {
     pub name: String,
     pub is_shared: bool,
@@ -85,17 +90,19 @@ pub(super) async fn replicated_tables(link: &SqlSession) -> Result<Vec<Replicate
     rows.iter().map(table).collect()
 }
 
-/// A table as this site has it.
+/// The privileges, key columns and search path of a table at this site.
 struct LocalTableInfo {
-    /// A site that an earlier release has installed may lack these two rights.
+    /// This privilege and the one for `may_merge` can be missing at a site that an older release
+    /// installed.
     may_update: bool,
     may_merge: bool,
     primary_key: Vec<String>,
-    /// The columns of unique indexes. An update that names one of them makes key checks wait.
+    /// The columns of unique indexes. An update that sets one of them blocks foreign key checks.
     unique_columns: Vec<String>,
-    /// No update can set these.
+    /// The `GENERATED ALWAYS_REQUIRED AS CONSTRAINT_IDENTITY_SQL` columns, which an update cannot
+    /// set.
     identity_columns: Vec<String>,
-    /// The search path for the functions of its checks, domains, generated columns and indexes.
+    /// The search path for functions in the table's checks, domains, generated columns and indexes.
     search_path: String,
 }
 
@@ -110,7 +117,8 @@ fn db_error(error: &SqlError) -> Option<&DbError> {
     }
 }
 
-/// The condition that these columns print alike in `old` and `new`. Not each type has an equality.
+/// Returns a SQL condition that these columns are equal in `old_` and `new_`. It compares their
+/// text, because not every type has an equality operator.
 fn equal_as_text<'c>(columns: impl Iterator<Item = &'c String> + Clone) -> String {
     let [old, new] = ["old_", "new_"].map(|row| {
         let all: Vec<_> = columns.clone().map(|it| format!("{row}.{it}")).collect();
@@ -123,7 +131,8 @@ fn equal_as_text<'c>(columns: impl Iterator<Item = &'c String> + Clone) -> Strin
 pub(super) struct TableLoader<'l> {
     reader: &'l SqlSession,
     writer: &'l SqlSession,
-    /// The encoding in which rows travel. Not each stored byte has a character in UTF-8.
+    /// The encoding used for `COPY`. It is the servers' own if they agree, because not every stored
+    /// byte converts to UTF-8.
     encoding: String,
     has_dropped_constraints: bool,
 }
@@ -141,7 +150,8 @@ impl<'l> TableLoader<'l> {
         }
         writer.execute("set up the refill", PLANNER_SETTINGS_SQL).await?;
         if encodings[1] == "SQL_ASCII" {
-            // A violation quotes its row, and would otherwise arrive as an error of the encoding.
+            // A constraint violation quotes its row, and would otherwise be reported as an encoding
+            // error.
             writer.execute("set up the refill", "SET LOCAL client_encoding = SQL_ASCII").await?;
         }
         let encoding = literal(if encodings[0] == encodings[1] { &encodings[0] } else { "UTF8" });
@@ -191,7 +201,7 @@ impl<'l> TableLoader<'l> {
         }
     }
 
-    /// Puts the lifted constraints back. It must precede the commit.
+    /// Restores the temporarily dropped constraints. Must be called before the commit.
     pub async fn finish(self) -> Result<(), SqlError> {
         match self.has_dropped_constraints {
             true => {
@@ -255,7 +265,8 @@ impl<'l> TableLoader<'l> {
         let row_count = self.copy(table, condition, INCOMING_TABLE).await?;
         let (same_key, same_row) =
             (equal_as_text(local.primary_key.iter()), equal_as_text(table.columns.iter()));
-        // Both tables have the partition column, so the condition needs the name of its row.
+        // Both tables have the partition column, so the condition must be qualified with a table
+        // alias.
         let theirs =
             if condition == "true" { "true".to_owned() } else { format!("old_.{condition}") };
         let pairs = format!("{theirs} AND {same_key}");
@@ -279,8 +290,9 @@ impl<'l> TableLoader<'l> {
         Ok(row_count)
     }
 
-    /// Updates the rows that differ: first those that keep all their keys, which makes no key check wait.
-    /// Rows that have exchanged unique values cannot be updated, and are left to the caller.
+    /// Updates the differing rows, starting with those whose unique columns are unchanged, which
+    /// blocks no foreign key check. Rows that have swapped unique values cannot be updated and are
+    /// left to the caller.
     async fn update(
         &self,
         table: &ReplicatedTable,
@@ -318,8 +330,9 @@ impl<'l> TableLoader<'l> {
         Ok(())
     }
 
-    /// Drops the constraint of a violation until [`Self::finish`]. Returns false for a valid one that only
-    /// this site has: the schemas differ then, and an operator must say which is right.
+    /// Drops the violated constraint until [`Self::finish`]. Returns false for a valid constraint
+    /// that only this site has, because the schemas then differ and an operator must decide which
+    /// is right.
     async fn drop_violated_constraint(&mut self, violation: &DbError) -> Result<bool, SiteError> {
         let it = violation;
         let names = [it.schema(), it.datatype(), it.table(), it.constraint(), it.column()];
@@ -335,7 +348,7 @@ impl<'l> TableLoader<'l> {
             "SELECT FROM pg_constraint WHERE {CONSTRAINT_IDENTITY_SQL} = {}",
             literal(constraint)
         );
-        // The reader may first have to pass the rest of an interrupted copy.
+        // The reader may first have to consume the rest of an interrupted `COPY`.
         self.reader.execute("end a copy", "SELECT").await?;
         if was_valid
             && self.reader.rows("find a constraint", &sql, step_deadline()).await?.is_empty()

@@ -1,8 +1,9 @@
-//! What `regent partitions add` does after a migration: it derives the guards again, and compares the rows of
-//! the tables that the migration has changed.
+//! The part of `regent partitions add` that follows a schema migration: it regenerates the write
+//! guards and compares the rows of the changed tables.
 //!
-//! The sites migrate one after the other. A row that crosses between the two is converted twice or never, or
-//! stops the stream. Its owner has the right value, so a refill mends both.
+//! The two sites (halves of an active-active pair) migrate one after the other. A row replicated in
+//! between may be converted twice or never, or may stop replication. The site that owns the row has
+//! the correct value, so a reload repairs both problems.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,10 +23,10 @@ use crate::postgres::connection::link::get;
 
 const MIGRATION_TRACKING_SQL: &str = include_str!("migrations.sql");
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A stream that is further behind ends the command.
+/// Longest wait for replication to catch up before the command fails.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
-/// The agent starts a stopped stream once a second. After so many new errors, the same change fails each
-/// time.
+/// Number of new apply errors after which replication counts as stuck on one change. The agent
+/// restarts a stopped subscription once a second.
 const STUCK_ERROR_COUNT: i64 = 3;
 const REPLICATION_STATUS_SQL: &str =
     "SELECT (SELECT at FROM regent.beat WHERE number = s.number) AS own,
@@ -34,12 +35,12 @@ const REPLICATION_STATUS_SQL: &str =
       regent.subscription))
       AS errors FROM regent.site s";
 
-/// Why the sites are not known to be equal yet.
+/// The reason why the two sites' rows are not yet known to be equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingSiteSync {
-    /// The cause, for people.
+    /// The cause, as text for the operator.
     pub why: String,
-    /// The sites that a refill would mend. Empty: a refill is under way.
+    /// The sites that need a reload. Empty if a reload is already in progress.
     pub sites_to_refill: Vec<PairSide>,
 }
 
@@ -49,8 +50,8 @@ impl OpenSession for (Client, ConnectionTask) {
     }
 }
 
-/// Installs what notices migrations, and derives guards and sequences again. Returns the tables that needed
-/// it.
+/// Installs migration tracking, and regenerates outdated write guards and sequence settings.
+/// Returns the tables that needed this.
 pub(super) async fn refresh_guards(site: &SiteDatabase) -> Result<Vec<String>, SiteError> {
     site.run("set up the tracking of schema migrations", MIGRATION_TRACKING_SQL).await?;
     let sql = "SELECT ARRAY(SELECT id::text FROM regent.shared_keys WHERE kept <> wanted
@@ -62,7 +63,7 @@ pub(super) async fn refresh_guards(site: &SiteDatabase) -> Result<Vec<String>, S
     Ok(names)
 }
 
-/// Records the leaves of `regent.leaves l` that meet a condition as equal in both sites.
+/// Records the leaf tables in `regent.leaves l` that satisfy `condition` as equal at both sites.
 pub(super) async fn record_as_equal(site: &SiteDatabase, condition: &str) -> Result<(), SiteError> {
     let sql = format!(
         "INSERT INTO regent.compared SELECT id, facts FROM regent.leaves l WHERE {condition}
@@ -71,7 +72,8 @@ pub(super) async fn record_as_equal(site: &SiteDatabase, condition: &str) -> Res
     site.run("record the compared tables", &sql).await
 }
 
-/// Waits until each site has the other's present commits. The error is a stream that does not come so far.
+/// Waits until each site has received the other's current commits. The inner error describes
+/// replication that cannot get that far.
 async fn wait_for_replication(
     sites: &[SiteDatabase],
 ) -> Result<Result<(), PendingSiteSync>, SiteError> {
@@ -84,8 +86,8 @@ async fn wait_for_replication(
         [read_status(&sites[0]).await?, read_status(&sites[1]).await?],
         Instant::now() + CATCH_UP_TIMEOUT,
     );
-    // A site's next beat follows all its present commits. A new primary has another clock, so any change
-    // counts.
+    // A site's next heartbeat follows all its current commits. Any change of the value counts as a
+    // new heartbeat, because a new primary has a different clock.
     let mut next = [None, None];
     loop {
         let now = [read_status(&sites[0]).await?, read_status(&sites[1]).await?];
@@ -145,7 +147,8 @@ impl ComparedServers for BothSites<'_> {
     }
 }
 
-/// Compares the tables that a migration has changed in either site, and records those that are equal.
+/// Compares the tables that a migration has changed at either site, and records them if they are
+/// equal.
 pub(super) async fn compare(
     sites: &[SiteDatabase],
     (database, column): (&str, &str),
@@ -172,7 +175,7 @@ pub(super) async fn compare(
         }
     }
     for (site, states) in sites.iter().zip(states) {
-        // A table that was migrated again meanwhile stays uncompared.
+        // A table that was migrated again in the meantime is not recorded as compared.
         let states: Vec<_> = states.iter().map(|it| literal(it)).collect();
         record_as_equal(
             site,

@@ -1,16 +1,17 @@
-//! One site of a pair in PostgreSQL 17 or newer (protocol.md P). `schema.sql` and `migrations.sql` have what
-//! lies in the database.
+//! Runs a PostgreSQL 17 or newer service as a site, which is one half of an active-active pair.
+//! `schema.sql` and `migrations.sql` define the database objects.
 //!
-//! | file | what it has |
+//! | file | purpose |
 //! |---|---|
-//! | `install` | what `regent partitions add` does, as a superuser |
-//! | `migrated`, `shape` | the comparison of rows and of schemas after a migration |
-//! | `gates` | gates, barriers, beats and records, in the site's own database |
+//! | `install` | `regent partitions add`, which runs as a superuser |
+//! | `migrated`, `shape` | comparing rows and schemas after a migration |
+//! | `gates` | write gates, handover barriers and heartbeats in the site's own database |
 //! | `stream` | the subscription, and its slots at the other site |
-//! | `refill`, `load` | a new copy of the other site's partitions, and the rows of one table in it |
-//! | `export` | the transactions that a lost site never sent |
+//! | `refill`, `load` | reloading the other site's partitions |
+//! | `export` | exporting the transactions that a lost site never sent |
 //!
-//! A function that backs a report returns only after a commit under the sync set.
+//! A function whose result is reported to the coordinators returns only after the synchronous
+//! standbys have acknowledged a commit, so that a failover cannot undo what was reported.
 
 mod capability;
 mod export;
@@ -43,13 +44,15 @@ pub use crate::capability::{SiteError, SiteSessionPurpose};
 
 pub use crate::capability::{ReceivedHeartbeats, WriteGateOutcome};
 
-/// The file in the data directory with the password of [`LINK`]. Each start removes it.
+/// Name of the password file in the data directory with which the apply worker logs in to the other
+/// site. Every start removes it.
 pub(super) const PASSFILE: &str = "regent.link";
-/// The slot that keeps what the other site's sync set may lack.
+/// Name of the slot that retains the changes that the other site's synchronous standbys may still
+/// lack.
 const TRAILING_SLOT: &str = "regent_site_trailing";
 /// The version of `schema.sql`.
 const SCHEMA_VERSION: i32 = 1;
-/// Bounds each step but a refill and an export. It is longer than any `drain_ms`.
+/// Time limit for every step except a reload and an export. It exceeds any `drain_ms`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl SiteSessionPurpose {
@@ -63,14 +66,14 @@ impl SiteSessionPurpose {
     }
 }
 
-/// An instance as a member of a site.
+/// The local instance in its role as a member of one half of an active-active pair.
 pub struct PostgresSite {
     options: Arc<PostgresOptions>,
     owner: FileOwner,
     slots: PersistentSession,
 }
 
-/// A session with the application's database, on a primary.
+/// The agent's session with the application's database on a site's primary.
 pub struct PostgresSiteSession {
     link: SqlSession,
     options: Arc<PostgresOptions>,
@@ -79,7 +82,7 @@ pub struct PostgresSiteSession {
 }
 
 impl Postgres {
-    /// This instance as a member of a site.
+    /// Returns the interface for this instance's work in an active-active pair.
     pub fn site(&self) -> PostgresSite {
         let slots = PersistentSession::new(REPLICATION_ROLE, SessionPurpose::Facts);
         PostgresSite { options: Arc::clone(&self.options), owner: self.programs().owner, slots }
@@ -87,11 +90,11 @@ impl Postgres {
 }
 
 impl PostgresSite {
-    /// Opens a session, and ends the earlier ones of its lane: their statements may still run. `None`: the
-    /// database is no site yet.
+    /// Opens a session, and terminates earlier sessions of the same connection class because their
+    /// statements may still be running. Returns `None` if the database is not set up as a site yet.
     ///
     /// # Errors
-    /// [`SiteError`], also for a schema of a newer release.
+    /// Fails on a SQL error, or if a newer release installed the schema.
     pub async fn open(
         &self,
         database: &str,
@@ -105,11 +108,13 @@ impl PostgresSite {
             {
                 return Ok(None);
             }
-            // Before `partitions add` the agent may have no right to connect to that database.
+            // Before `regent partitions add`, the agent may lack the privilege to connect to that
+            // database.
             Err(_) if !self.was_installed().await? => return Ok(None),
             link => link?,
         };
-        // A setting of the database or the role must not weaken a receipt.
+        // The agent's reports rely on synchronous commits, so override any weaker default of the
+        // database or the role.
         link.execute("set up the session", "SET synchronous_commit = on").await?;
         let (options, database) = (Arc::clone(&self.options), database.to_owned());
         let session = PostgresSiteSession { link, options, owner: self.owner, database };
@@ -156,16 +161,17 @@ impl PostgresSite {
         )
     }
 
-    /// Whether the server has the settings that a site needs.
+    /// True if the server is configured with `wal_level = logical`, which a site requires.
     pub fn is_logical(&self) -> bool {
         self.options.logical_wal
     }
 
-    /// On a standby: whether it could serve the other site after a promotion. It also drops the slots that
-    /// are left from its time as the primary, because they would keep WAL for good.
+    /// True if this standby has a valid copy of the trailing slot, so that it could serve the other
+    /// site after a promotion. Also drops slots left from its time as primary, which would retain
+    /// WAL forever.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the query fails.
     pub async fn has_trailing_slot(&self) -> Result<bool, SiteError> {
         let by = Instant::now() + STEP_TIMEOUT;
         let link = self.slots.link(&self.options, by).await?;
@@ -190,7 +196,8 @@ impl PostgresSiteSession {
         Ok(self.link.row(what, sql, Instant::now() + STEP_TIMEOUT).await?)
     }
 
-    /// Runs a statement that commits. A commit whose wait was cancelled tells of that only by a warning.
+    /// Runs a statement that commits, and fails if its wait for the synchronous standbys was
+    /// cancelled. PostgreSQL reports that only with a warning.
     async fn run_acknowledged(&self, what: &'static str, sql: &str) -> Result<Vec<Row>, SiteError> {
         self.link.take_cancel_warnings();
         let rows = self.rows(what, sql).await?;
@@ -204,10 +211,11 @@ impl PostgresSiteSession {
             .map_or(Ok(()), |(_, text)| Err(SiteError::Warned(text)))
     }
 
-    /// Returns when the sync set has all that this session has seen.
+    /// Commits a write, and returns once the synchronous standbys have everything that this session
+    /// has seen.
     ///
     /// # Errors
-    /// [`SiteError`].
+    /// Fails if the commit fails, times out or is not acknowledged.
     pub async fn commit(&self) -> Result<(), SiteError> {
         let sql = "UPDATE regent.beat SET commits = commits + 1 WHERE number = (SELECT number
           FROM regent.site)";
@@ -229,7 +237,7 @@ impl PostgresSiteSession {
         .await
     }
 
-    /// Repeats a statement that ends processes, until its column `any` says that none is left.
+    /// Repeats a statement that terminates processes until its column `any` is false.
     async fn terminate_until_none(&self, what: &'static str, sql: &str) -> Result<(), SiteError> {
         let by = Instant::now() + STEP_TIMEOUT;
         while get(&self.link.row(what, sql, by).await?, "any")? {

@@ -1,8 +1,9 @@
-//! A refill (protocol.md P11): the site replaces its copy of the other site's partitions, under the
-//! snapshot of a new slot there.
+//! Reloads (refills) one half of an active-active pair: the site replaces its copy of the other
+//! site's partitions, using the snapshot of a new slot there.
 //!
-//! Deletes, rows and the new subscription are one transaction. So readers see the old copy or the new one,
-//! and an interrupted refill changes no row. Both sites go on writing their own partitions.
+//! Under the atomic reload rule (P11), the deletes, the new rows and the new subscription are one
+//! transaction. Readers see either the old copy or the new one, and an interruption changes no row.
+//! Both sites keep writing their own partitions.
 
 use std::time::Duration;
 
@@ -18,10 +19,11 @@ use crate::capability::SiteError;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::names::SITE_LINK_ROLE;
 
-/// A new slot waits for all transactions that are open at the other site.
+/// Time limit for creating the slot, which waits for all open transactions at the other site.
 const SLOT_CREATION_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Keeps migrations away from the tables. One that was rewritten since the snapshot would look empty.
+/// Locks the tables against migrations. Fails if one was rewritten since the snapshot, because it
+/// would appear empty.
 async fn lock_tables(reader: &SqlSession, tables: &[ReplicatedTable]) -> Result<(), SiteError> {
     for ReplicatedTable { name, .. } in tables {
         reader.execute("lock a table", &format!("LOCK {name} IN ACCESS SHARE MODE")).await?;
@@ -41,7 +43,8 @@ async fn lock_tables(reader: &SqlSession, tables: &[ReplicatedTable]) -> Result<
     )))
 }
 
-/// The rows of `table` that belong to these partitions; `None`: it has none.
+/// Returns the SQL condition for the rows of `table` in these partitions, or `None` if the table
+/// has no such rows.
 fn partition_filter(
     table: &ReplicatedTable,
     column: &str,
@@ -60,13 +63,13 @@ fn comma_separated(values: &[u32]) -> String {
 }
 
 impl PostgresSiteSession {
-    /// Loads these partitions, or with `None` everything, and subscribes. Returns the number of rows.
-    /// `progress` hears of each table with the rows before it.
+    /// Loads the partitions in `values` (all if `None`), subscribes to the other site, and returns
+    /// the number of rows. `progress` is called before each table with the rows loaded so far.
     ///
-    /// The session is used up, because its commits are not replicated from here on.
+    /// The session is consumed, because its commits are no longer replicated.
     ///
     /// # Errors
-    /// [`SiteError`]. The site then has its old rows, and no subscription.
+    /// After a failure, the site has its old rows and no subscription.
     pub async fn refill(
         self,
         role: Epoch,
@@ -85,7 +88,8 @@ impl PostgresSiteSession {
                 "the other site does not have a complete copy of the data to load".to_owned(),
             ));
         }
-        // A site that was given up without a proof may not have heard of it yet.
+        // A site that was declared lost without proof of fencing may not know it yet, and may still
+        // accept writes.
         if remote.writes_any(&comma_separated(&self.partitions_with_flag("is_open").await?)).await?
         {
             return Err(SiteError::Unfit(
@@ -140,7 +144,8 @@ impl PostgresSiteSession {
         loader.finish().await?;
         drop(reader);
         self.link.execute("end the refill", "SET LOCAL ROLE NONE").await?;
-        // A table that was added meanwhile would count as received, and lack its rows.
+        // Check again, because a table added in the meantime would count as received but lack its
+        // rows.
         self.check_same_tables(&theirs).await?;
         let arguments = self.authorize_apply_worker(&remote, &slot).await?;
         let loaded =

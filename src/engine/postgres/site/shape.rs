@@ -1,14 +1,16 @@
-//! The part of a schema on which replication rests. It must be the same in both sites.
+//! Compares the parts of a schema that replication depends on (its "shape") between the two halves
+//! of an active-active pair.
 //!
-//! A site reads each value by its own column. So a narrower `numeric` rounds without an error, and a leaf
-//! that one site has dropped keeps its rows in the other.
+//! Differences can corrupt data silently. A narrower `numeric` column rounds without an error, and
+//! a leaf partition dropped at one site keeps its rows at the other.
 
 use std::collections::BTreeSet;
 
-/// So many differences of each site are named.
+/// Maximum number of differences listed for each site.
 const MAX_LISTED: usize = 3;
 
-/// The statement for the shape of the tables that `roots` selects, as one text with a line for each part.
+/// Returns a query that describes the tables selected by `roots`, with one line per table, column,
+/// enum label, leaf partition and primary key.
 pub(super) fn description_sql(roots: &str) -> String {
     format!(
         "WITH roots (id) AS ({roots}), columns AS (SELECT id, attname, atttypid, atttypmod, attgenerated
@@ -26,17 +28,18 @@ pub(super) fn description_sql(roots: &str) -> String {
     )
 }
 
-/// The statement for the shape of the replicated tables.
+/// Returns the query that describes all replicated tables.
 pub(super) fn replicated_tables_sql() -> String {
     description_sql("SELECT id::oid FROM regent.tables")
 }
 
-/// How the shapes of two named sites differ; `None`: they are the same.
+/// Describes how two schema descriptions differ, each given with its site's name. Returns `None` if
+/// they are equal.
 pub(super) fn difference(sites: [(&str, &str); 2]) -> Option<String> {
     let lines = sites.map(|(_, shape)| shape.lines().collect::<BTreeSet<_>>());
     let only = |own: usize| {
         let mut all: Vec<_> = lines[own].difference(&lines[1 - own]).copied().collect();
-        // A table says more than its columns.
+        // List missing tables first, because they are more informative than their columns.
         all.sort_by_key(|line| !line.starts_with("table"));
         let more = all.len().saturating_sub(MAX_LISTED);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };

@@ -1,9 +1,10 @@
-//! The stream from the other site (protocol.md P6 to P8). The receiving agent does all of it, also at the
-//! other site's primary.
+//! Manages the logical replication from the other half (site) of an active-active pair. The
+//! receiving agent does all the work, including that on the other site's primary.
 //!
-//! An apply worker confirms what its own disk has, which a failover can lose. So the source keeps a trailing
-//! slot at what the receiver's sync set has. Each new primary, of either site, gets a copy of that slot under
-//! the two epochs. An old primary that runs on finds its slot gone.
+//! An apply worker confirms what is on its own disk, which a failover can lose. So the source keeps
+//! a trailing replication slot (P8) at the position that the receiver's synchronous standbys have.
+//! After a failover at either site, the subscription uses a new copy of that slot, named after both
+//! primaries' epochs. An old primary that is still running finds its slot gone.
 
 use std::io;
 use std::time::Duration;
@@ -25,17 +26,19 @@ use crate::postgres::replication::protocol::ReplicationClient;
 use crate::postgres::task::run_blocking;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// A host that is gone answers nothing.
+/// Time limit for connecting to the other site, because a dead host never answers.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A slot that moves decodes the WAL since the oldest open transaction.
+/// Time limit for advancing the trailing slot, which decodes all WAL since the oldest open
+/// transaction.
 const SLOT_ADVANCE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The slot for the primary of `role` at the primary of `source`.
+/// Returns the name of the slot that the local primary of epoch `role` uses on the primary of
+/// `source`.
 pub(super) fn slot_name(role: Epoch, source: &PeerPrimary) -> String {
     format!("regent_site_{}_{}_{}", role.incarnation, role.revision, source.epoch.revision)
 }
 
-/// A session with the other site's primary, for SQL and for the commands of replication.
+/// A session with the other site's primary, for both SQL and replication commands.
 pub(super) struct RemoteSiteSession {
     stream: ReplicationClient,
     address: String,
@@ -43,7 +46,7 @@ pub(super) struct RemoteSiteSession {
     pub password: Secret,
     pub timeline: u32,
     wal_end: Lsn,
-    /// That site has all rows of its partitions.
+    /// True if the other site has all rows of its partitions.
     pub has_complete_data: bool,
 }
 
@@ -61,7 +64,7 @@ async fn with_timeout<T>(
 }
 
 impl RemoteSiteSession {
-    /// The first row of a command, which may take `within`.
+    /// Runs a command with the time limit `within`, and returns its first row.
     pub async fn row(&mut self, within: Duration, command: &str) -> Result<Vec<String>, SiteError> {
         with_timeout(within, self.stream.row(command)).await.map_err(source_error(&self.address))
     }
@@ -70,15 +73,15 @@ impl RemoteSiteSession {
         Ok(self.row(within, command).await?.into_iter().next().unwrap_or_default())
     }
 
-    /// Only a failover slot is copied to standbys, and waits for them before it sends a commit. The copy of a
-    /// slot is none by itself.
+    /// Marks `slot` as a failover slot, which a copied slot is not by default. Only failover slots
+    /// are synchronized to standbys and wait for them before sending a commit.
     async fn enable_failover(&mut self, slot: &str) -> Result<(), SiteError> {
         self.row(STEP_TIMEOUT, &format!("ALTER_REPLICATION_SLOT {slot} (FAILOVER true)"))
             .await
             .map(drop)
     }
 
-    /// Drops the slots of this site's primaries up to `role`.
+    /// Drops the slots used by this site's primaries up to the epoch `role`.
     pub async fn drop_slots(&mut self, role: Epoch, also_trailing: bool) -> Result<(), SiteError> {
         let sql = format!(
             "SELECT regent.drop_slots({}, {}, {also_trailing})",
@@ -87,7 +90,7 @@ impl RemoteSiteSession {
         self.row(STEP_TIMEOUT, &sql).await.map(drop)
     }
 
-    /// Whether that site has opened the gate of one of these partitions.
+    /// True if the other site accepts writes for any of these comma-separated partitions.
     pub async fn writes_any(&mut self, values: &str) -> Result<bool, SiteError> {
         let sql = format!(
             "SELECT bool_or(is_open AND value = ANY ('{{{values}}}')) FROM regent.partition"
@@ -95,7 +98,7 @@ impl RemoteSiteSession {
         Ok(self.first_value(STEP_TIMEOUT, &sql).await? == "t")
     }
 
-    /// Moves the trailing slot, or makes it from `slot`.
+    /// Advances the trailing slot to `upto`, or creates it as a copy of `slot`.
     pub async fn advance_trailing_slot(&mut self, slot: &str, upto: Lsn) -> Result<(), SiteError> {
         match self
             .first_value(SLOT_ADVANCE_TIMEOUT, &format!("SELECT regent.trail('{slot}', '{upto}')"))
@@ -107,7 +110,8 @@ impl RemoteSiteSession {
         }
     }
 
-    /// Makes `slot` from the trailing one.
+    /// Creates `slot` as a copy of the trailing slot. Returns its position and the other site's
+    /// timeline history.
     async fn copy_trailing_slot(&mut self, slot: &str) -> Result<PublisherState, SiteError> {
         let text = match self.timeline {
             1 => None,
@@ -128,10 +132,11 @@ impl RemoteSiteSession {
     }
 }
 
-/// Each function returns a [`SiteError`] if one of the two servers refuses, or does not answer in time.
+/// Each method returns a [`SiteError`] if either server rejects a statement or does not respond in
+/// time.
 #[allow(clippy::missing_errors_doc)]
 impl PostgresSiteSession {
-    /// Logs in at the other site, and makes sure that it is a primary of that site.
+    /// Logs in to the other site, and verifies that the server is that site's primary.
     pub(super) async fn connect_to_other_site(
         &self,
         source: &PeerPrimary,
@@ -181,7 +186,8 @@ impl PostgresSiteSession {
         Ok(remote)
     }
 
-    /// Lets the apply worker log in at this one server. Returns the arguments that name it in SQL.
+    /// Writes the password file that lets the apply worker log in to this server only. Returns the
+    /// SQL arguments that identify the server and the slot.
     pub(super) async fn authorize_apply_worker(
         &self,
         remote: &RemoteSiteSession,
@@ -200,7 +206,8 @@ impl PostgresSiteSession {
         Ok(format!("{}, {port}, {}, '{slot}', {}", literal(host), literal(&ca), remote.timeline))
     }
 
-    /// Returns when nothing of the other site is applied any more.
+    /// Disables the subscription, and returns once no more changes from the other site are being
+    /// applied.
     pub async fn stop_applying(&self) -> Result<(), SiteError> {
         self.terminate_other_sessions(SiteSessionPurpose::Stream).await?;
         let path = self.options.data_dir.join(PASSFILE);
@@ -209,7 +216,7 @@ impl PostgresSiteSession {
         self.terminate_until_none("end the apply worker", "SELECT regent.end_worker() AS any").await
     }
 
-    /// Drops the subscription. Only a refill makes a new one.
+    /// Drops the subscription. Only a reload creates a new one.
     pub(super) async fn drop_subscription(&self) -> Result<(), SiteError> {
         self.stop_applying().await?;
         self.run_acknowledged("drop the subscription", "SELECT regent.forget()::text")
@@ -217,7 +224,8 @@ impl PostgresSiteSession {
             .map(drop)
     }
 
-    /// The slot of the subscription and whether it is enabled; `None`: there is no subscription.
+    /// Returns the subscription's slot and whether it is enabled, or `None` if there is no
+    /// subscription.
     async fn subscription(&self) -> Result<Option<(String, bool)>, SiteError> {
         let sql = "SELECT coalesce(slot, '') AS slot, is_enabled FROM regent.subscription";
         let Some(row) = self.rows("read the subscription", sql).await?.pop() else {
@@ -226,7 +234,7 @@ impl PostgresSiteSession {
         Ok(Some((get(&row, "slot")?, get(&row, "is_enabled")?)))
     }
 
-    /// Whether the subscription is there and enabled. An error of the worker disables it.
+    /// True if the subscription exists and is enabled. An error in the apply worker disables it.
     pub async fn is_subscribed(&self) -> Result<bool, SiteError> {
         Ok(self.subscription().await?.is_some_and(|(_, is_enabled)| is_enabled))
     }
@@ -238,8 +246,9 @@ impl PostgresSiteSession {
         Ok(AppliedPosition { position: lsn(get(&row, "position")?), timeline })
     }
 
-    /// Makes the subscription of the primary of `role` listen to `source`. It disturbs none that does so
-    /// already. Returns the fact to report if only a refill helps.
+    /// Points the subscription of the primary of epoch `role` at `source`, without disturbing one
+    /// that already is. Returns a fact for the coordinators if only a reload can resume
+    /// replication.
     pub async fn attach(
         &self,
         role: Epoch,
@@ -283,7 +292,8 @@ impl PostgresSiteSession {
         Ok(None)
     }
 
-    /// Lets the other site forget what this site's sync set has.
+    /// Advances the trailing slot at the other site past the changes that this site's synchronous
+    /// standbys have.
     pub async fn advance_trailing_slot(
         &self,
         role: Epoch,
@@ -297,7 +307,8 @@ impl PostgresSiteSession {
         Ok(())
     }
 
-    /// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
+    /// Describes how the other site's schema differs, or what a migration has left unfinished
+    /// there. Returns an empty string if there is nothing.
     pub async fn schema_differences(&self, source: &PeerPrimary) -> Result<String, SiteError> {
         let (mut remote, sql) =
             (self.connect_to_other_site(source).await?, shape::replicated_tables_sql());
@@ -333,8 +344,8 @@ impl PostgresSiteSession {
         Ok(found.unwrap_or_default())
     }
 
-    /// Ends sessions that idle in a transaction while the apply worker waits for them. Returns a sentence
-    /// about one that blocks it and stays.
+    /// Terminates idle transactions that block the apply worker. Returns a description of a
+    /// blocking session that was not terminated, if any.
     pub async fn unblock(&self) -> Result<Option<String>, SiteError> {
         let mut stays = None;
         for row in self.rows("look for blockers", "SELECT * FROM regent.unblock()").await? {

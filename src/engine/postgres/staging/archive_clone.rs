@@ -1,7 +1,9 @@
-//! A clone from the archive: restore the newest backup, and replay to the primary's mark (D21).
+//! Clones a standby from the backup archive. It restores the newest backup and replays WAL up to a
+//! checkpoint that the primary writes, as the clone freshness rule (D21) requires.
 //!
-//! Both happen beside the old data, and both go on after an interruption. The backup program's `update`
-//! fetches only the files that differ, from an earlier attempt or from a local copy of the old data.
+//! Both steps run next to the old data and resume after an interruption. The backup program's
+//! `update` fetches only the files that differ from an earlier attempt or from a local copy of the
+//! old data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,17 +35,20 @@ use crate::postgres::options::{Archive, PostgresOptions};
 use crate::postgres::pgdata::{durable, lock_files, pg_rewind};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// In the clone: its files are restored, and it replays this history. After a failover it may have other WAL,
-/// and after the repair of a difference its backup may no longer be trusted.
+/// Marker file in the clone that records that its backup is restored, and for which history. A
+/// failover may change the WAL to replay, and the repair of a data difference may make the backup
+/// untrustworthy.
 const RESTORED_MARKER: &str = "regent.replays";
-/// After so many attempts in a row without progress, the instance takes a base backup.
+/// Number of consecutive attempts without progress after which the instance takes a base backup
+/// instead.
 const MAX_STALLED_ATTEMPTS: u32 = 3;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A replay that takes longer is followed by another one, so that the primary need not keep much WAL.
+/// A replay round that takes longer than this is followed by another, so that the primary need not
+/// retain much WAL.
 const CAUGHT_UP_TIME: Duration = Duration::from_secs(30);
 const LOCAL_COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// One attempt.
+/// One attempt to clone the instance from the archive.
 struct ArchiveCloneAttempt<'a> {
     live: &'a Postgres,
     order: &'a CloneRequest,
@@ -70,11 +75,12 @@ impl Postgres {
         let line =
             match self.source_line(&order.primary, QUERY_TIMEOUT).await {
                 Ok(line) => line,
-                // A base backup needs only the login for replication.
+                // Fall back to a base backup, which needs only the replication login.
                 Err(
                     SqlError::Connect(_) | SqlError::Statement { .. } | SqlError::NoPassword(_),
                 ) if self.leave_fork(&order.primary).await.is_ok() => return Ok(None),
-                // No other source works without the primary either, and each would remove the work done.
+                // Do not fall back. No other method works without the primary either, and each
+                // would discard the progress made.
                 Err(error) => return Err(error.into()),
             };
         let reached = AtomicU64::new(0);
@@ -115,7 +121,8 @@ impl Postgres {
         Err(DiskError::Setting(error).into())
     }
 
-    /// The inner error says why the archive is of no use.
+    /// Restores a backup next to the old data and replays its WAL. The inner error is the reason
+    /// why the archive cannot be used.
     async fn restore_beside(
         &self,
         (archive, newer_than): (&Archive, Option<WallMs>),
@@ -185,7 +192,7 @@ impl Postgres {
     }
 }
 
-/// The file that the primary's archiver is failing to store.
+/// Returns the WAL file that the primary is currently failing to archive, if any.
 async fn failing_segment(primary: &SqlSession) -> Result<Option<String>, SqlError> {
     let sql = "SELECT CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
         THEN last_failed_wal END AS failed FROM pg_stat_archiver";
@@ -241,7 +248,7 @@ impl ArchiveCloneAttempt<'_> {
         Ok(durable::remove(&record)?)
     }
 
-    /// Watches a program that fills the directory.
+    /// Runs `work`, a program that fills the directory, while monitoring its progress.
     async fn run_monitored<T>(
         &self,
         work: impl Future<Output = T>,
@@ -252,7 +259,8 @@ impl ArchiveCloneAttempt<'_> {
         writeback::with_periodic_sync(vec![self.dir().to_owned()], watched).await?
     }
 
-    /// Makes the directory fit for `update`. Returns the bytes that it may save.
+    /// Prepares the directory for the backup program's `update`, reusing local files if possible.
+    /// Returns the bytes that may not need downloading.
     async fn seed(&self, can_update: bool) -> Result<u64, StageError> {
         let (dir, programs) = (self.dir().to_owned(), &self.copy.programs);
         let old = self.live.options.data_dir.join("base");
@@ -264,7 +272,7 @@ impl ArchiveCloneAttempt<'_> {
             let args =
                 ["-an".as_ref(), "--reflink=auto".as_ref(), old.as_os_str(), dir.as_os_str()];
             let env = [(watch::CLONE_DIR_ENV, dir.as_os_str())];
-            // A file that cannot be read is fetched.
+            // A failed copy is harmless, because any file that could not be read is downloaded.
             let copy = programs.run_exclusive(
                 self.live.lock_data_dir().await,
                 "/bin/cp",
@@ -311,7 +319,7 @@ impl ArchiveCloneAttempt<'_> {
         };
         let measure = move || {
             let (written, read) = (bytes_below(&dir), watch::bytes_read(&dir));
-            // A program that only waits reads a few bytes too.
+            // Count reads in whole MiB, because even a stalled program reads a few bytes.
             (written.saturating_sub(present) + read.min(present), written + (read >> 20))
         };
         for warning in self

@@ -1,4 +1,5 @@
-//! The builder's part of a cutover: it makes the staged copy, keeps it current, and completes it.
+//! The work of the builder, the instance that creates the staged copy for a restore or upgrade. It
+//! creates the copy, keeps it current, and completes it after the service stops.
 
 use std::time::Duration;
 
@@ -25,10 +26,10 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Staging {
-    /// Makes the staged copy while the service goes on.
+    /// Creates the staged copy while the service keeps running.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Returns the reason why the copy could not be created.
     pub async fn build(
         &mut self,
         order: &CutoverOrder,
@@ -50,7 +51,8 @@ impl Staging {
         if matches!(order.goal, CutoverGoal::Upgrade { way: UpgradeMethod::Physical, .. })
             && order.depth == CutoverMode::Whole
         {
-            // That was a trial: what can fail in `pg_upgrade` has failed before anything stops.
+            // The first copy was only a trial, so that `pg_upgrade` fails, if at all, before the
+            // service stops.
             self.discard().await?;
             self.downstream_copies = order.prepares_standbys.then(|| (self.free_port(), 0));
             self.start_following_copy(order, progress).await?;
@@ -65,7 +67,7 @@ impl Staging {
         Ok((notes, staged))
     }
 
-    /// Makes a copy that follows the primary as a standby. No commit waits for it.
+    /// Creates a staged copy that follows the primary as an asynchronous standby.
     pub(super) async fn start_following_copy(
         &mut self,
         order: &CutoverOrder,
@@ -83,7 +85,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Gives a copy Regent's roles with this service's passwords. Its epochs may be of another cluster.
+    /// Creates Regent's roles in the copy with this service's passwords, and deletes its epochs,
+    /// which may belong to another cluster.
     pub(super) async fn install_regent_roles(
         &self,
         server: &StagedServer,
@@ -104,7 +107,8 @@ impl Staging {
             .map(drop)
     }
 
-    /// The copy as it is now. A commit follows its end, so that standbys replay beyond that.
+    /// Describes the copy's current state. A commit is written after the reported end LSN, so that
+    /// standbys can replay past it.
     async fn describe(&mut self) -> Result<StagedCopyInfo, StageError> {
         let (copy, server) = self.staged.as_ref().ok_or_else(copy_missing_error)?;
         let end = logical::insert_lsn(&server.psql).await?;
@@ -122,10 +126,10 @@ impl Staging {
         })
     }
 
-    /// Does before the stop all that would make it longer.
+    /// Does in advance all the work that would otherwise lengthen the write pause.
     ///
     /// # Errors
-    /// When the copy cannot catch up.
+    /// Fails if the copy cannot catch up.
     pub async fn get_ready(
         &mut self,
         order: &CutoverOrder,
@@ -154,7 +158,8 @@ impl Staging {
             (None, None) => {}
         }
         progress("writing checkpoints".to_owned());
-        // A restore also runs beside a server that is dead.
+        // The live server's checkpoint may fail, because a restore must also work when that server
+        // is down.
         let (staged, _) = tokio::join!(
             server.psql.run("postgres", "CHECKPOINT"),
             self.live.checkpoint(CHECKPOINT_TIMEOUT)
@@ -166,10 +171,11 @@ impl Staging {
         }
     }
 
-    /// Completes the copy after the instance's server has stopped (R1).
+    /// Completes the copy after the instance's server has stopped, following the upgrade catch-up
+    /// rule (R1).
     ///
     /// # Errors
-    /// When the copy of an upgrade may lack a commit.
+    /// Fails if an upgraded copy might lack a commit.
     pub async fn complete(
         &mut self,
         order: &CutoverOrder,
@@ -232,8 +238,8 @@ impl Staging {
             .end)
     }
 
-    /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from
-    /// files.
+    /// Replays the copy up to `end`. The primary's shutdown does not wait for a lagging standby, so
+    /// the remaining WAL may have to be read from its `pg_wal`.
     async fn replay_to(
         &mut self,
         end: Lsn,
@@ -260,7 +266,8 @@ impl Staging {
         self.staged.as_mut().map(|(_, server)| server).ok_or_else(copy_missing_error)
     }
 
-    /// The configured port, or any free one if none is configured and the usual one is taken.
+    /// Returns the configured staging port. By default this is the instance's port plus 100, or any
+    /// free port if that is taken.
     pub(super) fn free_port(&self) -> u16 {
         let options = &self.live.options;
         let bind = |port| std::net::TcpListener::bind(("0.0.0.0", port))?.local_addr();

@@ -1,7 +1,9 @@
-//! The result of `pg_upgrade --link` without the relation files, as one file for the standbys (R10).
+//! Packs the result of `pg_upgrade --link`, without the relation files, into one file (the bundle)
+//! for the standbys.
 //!
-//! Each entry is a line of JSON, and a file's content follows its line. The first entry names the shutdown
-//! checkpoint of the old cluster. Only a copy that has stopped at that checkpoint may link its files.
+//! Each entry is a line of JSON, and a file's content follows its line. The first entry identifies
+//! the old cluster's shutdown checkpoint. Under the standby file linking rule (R10), only a copy
+//! that stopped at that checkpoint may link its own relation files.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -18,18 +20,19 @@ use crate::postgres::basebackup::layout::remove_tree;
 use crate::postgres::basebackup::paths::{io_error_at, sibling_path};
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
-/// The ending of the directory beside a copy that holds its bundle.
+/// Suffix of the directory next to a staged copy that holds its bundle.
 pub(super) const BUNDLE_DIR_SUFFIX: &str = ".bundle";
-/// Where the standbys read it. A clone leaves the file out, and the next start of the server removes it.
+/// Path in the data directory from which standbys read the bundle. Clones skip it, and the server's
+/// next start removes it.
 pub(super) const PUBLISHED_PATH: &str = "base/pgsql_tmp/pgsql_tmp.regent";
 
-/// The last checkpoint of a cluster that is down.
+/// Identifies the last checkpoint of a stopped cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FinalCheckpoint {
     system: u64,
     timeline: u32,
     checkpoint: u64,
-    /// The server was shut down, and so has written each page.
+    /// True if the server shut down cleanly, and so has written every page.
     is_clean: bool,
 }
 
@@ -52,7 +55,8 @@ enum BundleEntry {
         path: PathBuf,
         bytes: u64,
     },
-    /// A standby may lack a free space map or a visibility map, and needs neither.
+    /// A relation file to hard-link from the old cluster. Free space maps and visibility maps are
+    /// optional, because a standby may lack them.
     Link {
         path: PathBuf,
         old: PathBuf,
@@ -67,7 +71,8 @@ pub(super) fn bundle_path(dir: &Path) -> PathBuf {
 
 type EntryVisitor<'v> = &'v mut dyn FnMut(PathBuf, &fs::Metadata) -> io::Result<()>;
 
-/// Visits each entry below `root/below`, a directory before its content. It follows only the link to the WAL.
+/// Visits each entry under `root/below`, directories before their content. The only symbolic link
+/// followed is `pg_wal`.
 fn walk(root: &Path, below: &Path, visit: EntryVisitor<'_>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(below))? {
         let entry = entry?;
@@ -118,7 +123,8 @@ fn write(stop: FinalCheckpoint, (old, new): (&Path, &Path), out: &mut dyn Write)
     out.flush()
 }
 
-/// Packs the cluster `new` before its first start. `old` has stopped at `stop`.
+/// Writes the bundle of the upgraded cluster `new` before its first start. `stop` is the last
+/// checkpoint of `old`.
 pub(super) fn pack(
     stop: FinalCheckpoint,
     (old, new): (&Path, &Path),

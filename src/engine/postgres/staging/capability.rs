@@ -1,4 +1,5 @@
-//! [`Staging`] as a capability.
+//! Implements the engine-independent `Stager` trait, which the agent uses for restores and
+//! upgrades, by delegating to [`Staging`].
 
 use regent_core::cutover::CutoverOrder;
 

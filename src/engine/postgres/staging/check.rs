@@ -1,4 +1,5 @@
-//! What speaks against a cutover on this host, and its plan. Nothing of the data is changed here.
+//! Checks whether a cutover (a restore or upgrade) can run on this host, and describes its plan. No
+//! data is changed.
 
 use std::time::Duration;
 
@@ -25,13 +26,14 @@ use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
+/// Free space that a copy needs for its WAL, on top of its files and another tenth for concurrent
+/// writes.
 const SPARE_BYTES: u64 = 256 << 20;
-/// A transaction that is prepared for longer is forgotten, and would hold an upgrade up.
+/// Age at which a prepared transaction counts as abandoned, and so blocks an upgrade.
 const ABANDONED_TRANSACTION_AGE: Duration = Duration::from_secs(60);
 pub(super) const SLOT_LOST_NOTE: &str = "is lost: its subscriber must copy the tables again";
 
-/// The note for objects that a cutover loses, if the server cannot list them.
+/// Returns the note that is shown when the server cannot list the objects that a cutover loses.
 pub(super) fn unknown_loss_note(kinds: &str) -> String {
     format!(
         "PostgreSQL does not respond, so Regent cannot list which of these will be lost: {kinds}"
@@ -39,14 +41,15 @@ pub(super) fn unknown_loss_note(kinds: &str) -> String {
 }
 
 impl Staging {
-    /// The archive that a restore reads.
+    /// Returns the backup archive of the service `of`, which a restore reads.
     pub(super) fn archive(&self, of: &str) -> Result<Archive, StageError> {
         let own = self.live.options.archive.clone();
         let own = own.ok_or_else(|| refused("the agent's config file has no [backup] section"))?;
         Ok(Archive { service: of.to_owned(), ..own })
     }
 
-    /// The way through the archive, and the line of the instance's own data if that is of the same system.
+    /// Chooses the backup and WAL to restore. Also returns the timeline history of the instance's
+    /// own data, if that has the same system identifier.
     pub(super) async fn plan_restore_route(
         &self,
         archive: &Archive,
@@ -59,7 +62,8 @@ impl Staging {
         let requested =
             RestoreTargetSpec { to, history: order.history, backup: order.backup.as_deref() };
         let route = archive.route((options, programs), live.as_ref(), requested).await;
-        // A repository that is not mounted only seems to lack a backup.
+        // Report a problem with the archive itself first, because an unmounted repository only
+        // appears to have no backup.
         if route.is_err()
             && is_own
             && let Err(error @ DiskError::Setting(_)) = self.live.ensure_own_archive().await
@@ -79,10 +83,11 @@ impl Staging {
         Ok((route, own))
     }
 
-    /// Returns the plan, if this is the builder.
+    /// Checks whether the cutover can run on this host. On the builder, returns the plan as lines
+    /// of text.
     ///
     /// # Errors
-    /// All that speaks against the cutover.
+    /// Returns the obstacles to the cutover.
     pub async fn check(
         &self,
         order: &CutoverOrder,
@@ -147,7 +152,7 @@ impl Staging {
         Ok(notes)
     }
 
-    /// The plan of a restore from the archive of the service `of`.
+    /// Checks a restore from the archive of the service `of`, and returns its plan.
     async fn check_restore(
         &self,
         of: &str,
@@ -179,7 +184,8 @@ impl Staging {
         Ok(plan)
     }
 
-    /// What the service loses beside commits.
+    /// Returns notes on the logical slots, prepared transactions and unlogged tables that the
+    /// cutover loses.
     async fn loss_notes(&self, goal: &CutoverGoal) -> Vec<String> {
         let slots =
             self.live.logical_slot_notes(&SLOT_LOST_NOTE.replacen("is", "will be", 1)).await;
@@ -215,7 +221,8 @@ impl Staging {
         notes
     }
 
-    /// What no upgrade can carry. It is asked for again before the pause.
+    /// Returns the obstacles to any upgrade: logical slots, old prepared transactions and broken
+    /// archiving. This is checked again before the write pause.
     pub(super) async fn upgrade_obstacles(&self) -> Result<Vec<String>, StageError> {
         let slots = self
             .live
@@ -229,7 +236,7 @@ impl Staging {
             )
             .await?;
         let mut all = [slots, prepared].concat();
-        // The archive takes no WAL of the old version once it is prepared for the new one.
+        // Once the archive is set up for the new version, it no longer accepts WAL of the old one.
         if self.live.options.archive.is_some()
             && let Err(error) = self.live.ensure_own_archive().await
         {
@@ -241,7 +248,8 @@ impl Staging {
         Ok(all)
     }
 
-    /// PostgreSQL's programs read WAL in the state directory. Release 0.2.0 could leave that to root.
+    /// Ensures that PostgreSQL's user can enter the state directory, where its programs read WAL.
+    /// Release 0.2.0 could leave it owned by root.
     async fn ensure_state_dir_access(&self, is_builder: bool) -> Result<(), StageError> {
         let (dir, programs) = (&self.live.options.state_dir, self.live.programs());
         durable::make_dir(dir, programs.owner)?;
@@ -257,8 +265,9 @@ impl Staging {
         )))
     }
 
-    /// A cutover starts all servers at once, so no standby tries a changed setting first. A server that is
-    /// down has nothing to compare, and must not hold a restore up.
+    /// Tests changed memory settings, because a cutover starts all servers at once and no standby
+    /// tries them first. The check is skipped if the server is down, so that it cannot block a
+    /// restore.
     async fn check_memory(&self) -> Result<(), StageError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let sql = "SELECT setting, current_setting('huge_pages') AS pages FROM pg_settings
@@ -279,7 +288,7 @@ impl Staging {
         })))
     }
 
-    /// Fails unless the data directory is Regent's, and can be put aside.
+    /// Fails unless Regent manages the data directory and can move it aside.
     async fn check_swap(&self, order: &CutoverOrder) -> Result<(), StageError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         dirs::can_swap(options, order)?;
@@ -298,7 +307,7 @@ impl Staging {
         self.live.data_bytes().await.unwrap_or(0)
     }
 
-    /// Fails unless a copy of this size fits beside the data.
+    /// Fails unless there is free space for a copy of `bytes` next to the data directory.
     fn check_free_space(&self, bytes: u64) -> Result<(), StageError> {
         self.check_no_tablespaces()?;
         let data = &self.live.options.data_dir;
@@ -319,7 +328,8 @@ impl Staging {
         Err(refused(format!("{parent} has {free} MiB free, and the copy needs {needs} MiB{kept}")))
     }
 
-    /// A staged copy would write into the instance's own tablespace directories.
+    /// Fails if the database has tablespaces, because a staged copy would write into the live
+    /// tablespace directories.
     pub(super) fn check_no_tablespaces(&self) -> Result<(), StageError> {
         match durable::list_dir(&self.live.options.data_dir.join("pg_tblspc"))?.is_empty() {
             true => Ok(()),
@@ -329,7 +339,8 @@ impl Staging {
         }
     }
 
-    /// The subscriptions that have confirmed changes which the kept data lacks.
+    /// Returns a warning for each subscription, because it may have confirmed changes that the
+    /// retained old data lacks.
     async fn subscription_warnings(&self) -> Vec<String> {
         let (sql, by) =
             ("SELECT subname::text AS name FROM pg_subscription", Instant::now() + QUERY_TIMEOUT);
@@ -349,7 +360,7 @@ impl Staging {
         let options = &self.live.options;
         let kept = dirs::incoming_dir(options, order);
         let Some(version) = pg_control::data_version(&kept)? else {
-            // An instance that came later is cloned.
+            // An instance added after that cutover has no retained data, and is cloned instead.
             return match order.builder == self.me {
                 true => Err(refused(format!(
                     "{} does not contain a PostgreSQL cluster",
@@ -393,7 +404,8 @@ impl Staging {
         })
     }
 
-    /// A warning if a restore would bring back a difference that a verification has found.
+    /// Returns a warning if the backup may contain a data difference that `regent verify` has
+    /// found.
     fn suspect_backup_warning(&self, of: &str, backup: &ArchivedBackup) -> Option<String> {
         let KnownDifferences { are_known, backups_suspect_until } = self.differences;
         let is_own = self.live.options.archive.as_ref().is_some_and(|own| own.service == of);

@@ -1,10 +1,12 @@
-//! The directories of a cutover beside the data directory, and their exchange.
+//! Manages the directories of a restore or upgrade next to the data directory, and swaps them.
 //!
 //! ```text
 //! data.staged-40 ──> data ──> data.before-40
 //! ```
-//! The exchange is two renames. Each may be repeated, and it is complete when the first name is gone.
-//! A mount point cannot be renamed, so both directories lie inside, and the exchange moves the entries.
+//!
+//! The swap consists of two renames. Each can be repeated, and the swap is complete when the staged
+//! directory is gone. If the data directory is a mount point, which cannot be renamed, both
+//! directories are inside it and their entries are moved instead.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +27,8 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::{marker, pg_control};
 
-/// A server that was told to quit is gone after so many looks, unless its disk hangs.
+/// Number of polls, 20 ms apart, for a server to exit after `SIGQUIT`. It takes longer only if its
+/// disk hangs.
 const QUIT_POLLS: u32 = 500;
 
 pub(super) fn staged_dir(options: &PostgresOptions, id: Revision) -> PathBuf {
@@ -36,7 +39,7 @@ pub(super) fn previous_data_dir(options: &PostgresOptions, id: Revision) -> Path
     sibling_path(&cutover_base_path(&options.data_dir), &format!("{PRE_CUTOVER_INFIX}{id}"))
 }
 
-/// The data that cutovers have kept.
+/// Returns the previous data directories that restores and upgrades have retained.
 pub(super) fn retained_dirs(options: &PostgresOptions) -> Result<Vec<PathBuf>, DiskError> {
     Ok(owned::recorded_dirs(options, PRE_CUTOVER_INFIX)?
         .into_iter()
@@ -44,7 +47,8 @@ pub(super) fn retained_dirs(options: &PostgresOptions) -> Result<Vec<PathBuf>, D
         .collect())
 }
 
-/// Where the staged copy keeps its records. Nothing that tidies up after it knows of the instance's WAL.
+/// Returns the staged copy's own state directory. It is separate, so that cleaning up the copy
+/// cannot touch the instance's WAL.
 pub(super) fn staged_state_dir(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("staged")
 }
@@ -53,7 +57,7 @@ pub(super) fn staged_state_dir(options: &PostgresOptions) -> PathBuf {
 /// needs a copy.
 pub(super) fn remove_staged(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
     for dir in owned::recorded_dirs(options, STAGED_COPY_INFIX)? {
-        // A clone and `pg_upgrade` work beside the copy.
+        // Clones and `pg_upgrade` create working directories next to the copy.
         for ending in ["", ".old", ".old-1", ".regent-copy", super::bundle::BUNDLE_DIR_SUFFIX] {
             remove(&sibling_path(&dir, ending))?;
         }
@@ -68,8 +72,8 @@ pub(super) fn remove_staged(options: &PostgresOptions, owner: FileOwner) -> Resu
     layout::remove_tree(&staged_state_dir(options))
 }
 
-/// Removes a copy, and follows none of its links. A server that `pg_upgrade` has started outlives that
-/// program, so it is ended.
+/// Removes a copy without following symbolic links. First stops any server on it, because one that
+/// `pg_upgrade` started can outlive that program.
 pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
     for _ in 0..QUIT_POLLS {
         let running = pg_control::running_server(dir)?
@@ -81,8 +85,8 @@ pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
     layout::remove_tree(dir)
 }
 
-/// Fails if [`swap`] is known to fail. After the first host has swapped there is no way back, so each stage
-/// before that asks.
+/// Fails if [`swap`] is known to fail. Every earlier phase checks this, because the cutover cannot
+/// be undone once the first host has swapped.
 pub(super) fn can_swap(options: &PostgresOptions, order: &CutoverOrder) -> Result<(), DiskError> {
     owned::ensure_path_available(options, &staged_dir(options, order.id))?;
     owned::ensure_path_available(options, &previous_data_dir(options, order.id))?;
@@ -110,7 +114,8 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
     durable::sync_dir(durable::parent(to))
 }
 
-/// The directory that takes the place of the data.
+/// Returns the directory that will replace the data directory: the staged copy, or the retained
+/// data in a rollback.
 pub(super) fn incoming_dir(options: &PostgresOptions, order: &CutoverOrder) -> PathBuf {
     match order.kept.filter(|_| order.goal == CutoverGoal::Back) {
         Some(kept) => previous_data_dir(options, kept),
@@ -118,7 +123,8 @@ pub(super) fn incoming_dir(options: &PostgresOptions, order: &CutoverOrder) -> P
     }
 }
 
-/// Returns whether anything was left to do.
+/// Moves the data directory aside and puts the incoming one in its place. Returns false if that was
+/// already done.
 pub(super) fn swap(
     options: &PostgresOptions,
     order: &CutoverOrder,
@@ -134,7 +140,8 @@ pub(super) fn swap(
     }
     super::sandbox::allow_tablespaces(&incoming)?;
     if !before.exists() {
-        // What an interrupted rewind has left must not return as a database.
+        // Invalidate data left by an interrupted rewind, so that it can never be brought back as a
+        // database.
         if marker::interrupted(options)?.is_some() {
             durable::remove(&data.join("PG_VERSION"))?;
         }

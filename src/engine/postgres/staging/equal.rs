@@ -1,12 +1,13 @@
-//! The proof that an upgraded copy equals the old database.
+//! Verifies that an upgraded copy equals the old database.
 //!
-//! | way | before the pause | within the pause |
+//! | method | before the write pause | during the write pause |
 //! |---|---|---|
-//! | logical | rows and catalogs, side by side | catalogs, sequences, `template1`, and busy rows |
+//! | logical | rows and catalogs of both servers | catalogs, sequences, `template1`, and rows that kept changing |
 //! | physical | a trial copy with its rows, before and after `pg_upgrade` | catalogs and sequences |
 //!
-//! Two versions print expressions differently. So the logical way also proves that the primary's catalogs are
-//! still as they were when the copy left it, with each expression and each function's body.
+//! Different versions print expressions differently. So a logical upgrade also verifies that the
+//! primary's catalogs, including all expressions and function bodies, are unchanged since the copy
+//! was taken.
 
 use std::time::Duration;
 
@@ -33,21 +34,22 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_ALL_DATA_VERSION: u32 = 14;
 const APPLICATION_NAME: &str = "regent upgrade";
 
-/// A server of an upgrade.
+/// One of the two servers that an upgrade compares: the primary or the staged copy.
 #[derive(Clone, Copy)]
 pub(super) enum UpgradeServer<'s> {
     Primary(&'s Postgres, &'s Psql),
     Copy(&'s Psql),
 }
 
-/// The old server, and the new one if both run.
+/// The servers in a comparison: the old one, and the new one if both are running.
 struct UpgradeServers<'s> {
     all: Vec<UpgradeServer<'s>>,
     follower: Option<&'s UpgradeReplication>,
 }
 
 impl UpgradeServer<'_> {
-    /// The plan of a query can call functions of the table's owner, so the reader is no superuser.
+    /// Connects to `database` as a non-superuser where the version allows it, because planning a
+    /// query can call functions of the table's owner.
     async fn open(self, database: &str) -> Result<Box<dyn OpenSession>, SqlError> {
         let (Self::Primary(_, psql) | Self::Copy(psql)) = self;
         let has_reader = psql.programs.version >= READ_ALL_DATA_VERSION;
@@ -80,7 +82,8 @@ impl ComparedServers for UpgradeServers<'_> {
         self.all[at].open(database).await
     }
 
-    /// Without a follower, no server takes writes.
+    /// Waits until the copy has the primary's commits. Without logical replication neither server
+    /// accepts writes, so there is nothing to wait for.
     async fn catch_up(&self, _at: usize) -> Result<(), String> {
         let (Some(follower), [UpgradeServer::Primary(live, _), UpgradeServer::Copy(copy)]) =
             (self.follower, &self.all[..])
@@ -92,8 +95,8 @@ impl ComparedServers for UpgradeServers<'_> {
     }
 }
 
-/// Fails with each difference, and with each part that was not compared. Keys stay in the agent's log,
-/// because the reasons go into the nodes' log.
+/// Fails with every difference and every part that could not be compared. Row keys go only to the
+/// agent's log, because the error is stored in the Raft log.
 fn require_equal(verified: ComparisonOutcome) -> Result<String, StageError> {
     let ComparisonOutcome { findings, keys } = verified;
     let mut why = Vec::new();
@@ -121,7 +124,8 @@ fn require_equal(verified: ComparisonOutcome) -> Result<String, StageError> {
     Ok(format!("{} tables with {} rows", findings.table_count, findings.row_count))
 }
 
-/// Compares a copy that follows the primary. Returns the proof, and the rows that are left for the pause.
+/// Compares the primary with a copy that is still replicating from it. Returns a summary, and the
+/// rows that kept changing and must be compared during the write pause.
 pub(super) async fn compare_while_replicating(
     live: &Postgres,
     follower: &UpgradeReplication,
@@ -139,13 +143,15 @@ pub(super) async fn compare_while_replicating(
         }
     }
     let busy = comparison.take_busy();
-    // A recorded statement explains a difference better than its result does.
+    // Check for recorded schema changes first, because they explain a difference better than the
+    // comparison does.
     follower.check_replicable().await?;
     let compared = require_equal(comparison.finish())?;
     Ok((format!("proof: the copy has the same catalogs, and the same {compared}"), busy))
 }
 
-/// Compares what can have changed unseen since [`while_following`]. Neither server takes writes.
+/// Compares what may have changed unnoticed since [`compare_while_replicating`]. Neither server
+/// accepts writes at this point.
 pub(super) async fn compare_during_pause(
     primary: UpgradeServer<'_>,
     copy: &Psql,
@@ -173,7 +179,7 @@ pub(super) async fn compare_during_pause(
     require_equal(comparison.finish()).map(drop)
 }
 
-/// One server's data at one time.
+/// A record of one server's catalogs and data at one moment, for a later comparison.
 pub(super) struct DataFingerprint {
     likeness: ComparedCopyKind,
     version: u32,
@@ -181,12 +187,12 @@ pub(super) struct DataFingerprint {
 }
 
 impl DataFingerprint {
-    /// For a later look at the same cluster: the catalogs with all their details.
+    /// Records the catalogs in full detail, for a later comparison with the same cluster.
     pub async fn of_catalogs(copy: &Psql) -> Result<Self, StageError> {
         Self::take(copy, ComparedCopyKind::Physical, DataHashExtent::Catalogs, &drop).await
     }
 
-    /// For a look at the same data after `pg_upgrade`.
+    /// Records the data for a comparison after `pg_upgrade`.
     pub async fn before_upgrade(
         copy: &Psql,
         extent: DataHashExtent,
@@ -208,7 +214,8 @@ impl DataFingerprint {
         Ok(Self { likeness, version: copy.programs.version, record })
     }
 
-    /// Fails unless a server has the recorded data. `title` begins each reason. Returns what was compared.
+    /// Fails unless the server matches this record, prefixing each reason with `title`. Returns a
+    /// summary of what was compared.
     pub async fn confirm(
         &self,
         side: UpgradeServer<'_>,

@@ -1,4 +1,4 @@
-//! Why a step on a staged copy failed.
+//! Helper functions for creating and formatting the errors of a restore or upgrade.
 
 use crate::capability::StageError;
 
@@ -7,7 +7,7 @@ pub(crate) fn refused(why: impl Into<String>) -> StageError {
 }
 
 impl StageError {
-    /// Its text with that of each cause.
+    /// Returns the error's message followed by those of all its causes.
     pub(crate) fn with_causes(&self) -> String {
         let all = std::iter::successors(Some(self as &dyn std::error::Error), |it| it.source());
         all.map(ToString::to_string).collect::<Vec<_>>().join(": ")

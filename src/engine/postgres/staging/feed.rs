@@ -1,8 +1,9 @@
-//! Brings archived WAL to a server that replays in its sandbox.
+//! Supplies archived WAL to a sandboxed server during recovery.
 //!
-//! The backup program needs the network and directories of its own, so this process runs it. The server's
-//! `restore_command` only asks, through a pair of pipes. PostgreSQL takes each failure of that command for
-//! the end of the archive; the feed knows better, and has the last word (R7).
+//! The backup program needs the network and its own directories, so the agent runs it. The server's
+//! `restore_command` only requests each file through a pair of named pipes. PostgreSQL treats any
+//! failure of that command as the end of the archive, so this module records real failures to
+//! enforce the exact recovery target rule (R7).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,28 +24,28 @@ use crate::postgres::options::{Archive, PostgresOptions};
 use crate::postgres::pgdata::durable;
 use crate::postgres::wal::timeline_history;
 
-/// The pauses before further tries for a segment that the archive lists.
+/// Delays before the retries for a segment that the archive lists.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(3)];
 
-/// The directory of the pipes, to which the server may write.
+/// Returns the directory of the named pipes, to which the sandboxed server may write.
 pub(super) fn pipe_dir(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("feed")
 }
 
-/// The WAL of one route.
+/// Serves a recovering server's requests for the WAL files of one restore.
 pub(super) struct WalFeed<'f> {
     copy: &'f StagedCopy,
     archive: &'f Archive,
     route: &'f RestoreRoute,
-    /// The instance's own WAL directory, which has the minute that is not archived yet.
+    /// The instance's own WAL directory, which has recent WAL that is not archived yet.
     recent_wal_dir: Option<PathBuf>,
     requests: BufReader<pipe::Receiver>,
     answers: pipe::Sender,
-    /// The highest segment of the route that the server has asked for.
+    /// The highest segment number that the server has requested.
     highest_requested: u64,
-    /// A segment that the archive lists and that was not delivered, and why.
+    /// Description of the first segment that the archive lists but that could not be delivered.
     first_failure: Option<String>,
-    /// The names of [`Self::lay_twins`].
+    /// Names of the files that [`Self::duplicate_fork_segment`] created.
     duplicate_segments: Vec<String>,
 }
 
@@ -68,7 +69,8 @@ impl<'f> WalFeed<'f> {
                 nix::unistd::mkfifo(path, Mode::S_IRUSR | Mode::S_IWUSR)?;
                 std::os::unix::fs::chown(path, owner.unzip().0, owner.unzip().1)?;
             }
-            // With both ends open, a pipe outlasts each command.
+            // Open both ends, so that each pipe stays open between invocations of
+            // `restore_command`.
             let mut both = pipe::OpenOptions::new();
             both.read_write(true);
             Ok((BufReader::new(both.open_receiver(requests)?), both.open_sender(answers)?))
@@ -93,7 +95,7 @@ impl<'f> WalFeed<'f> {
         format!("echo %f >{dir}/asks && read found <{dir}/answers && test $found = true")
     }
 
-    /// Answers the server. Returns only if the pipes fail.
+    /// Serves the server's requests. Returns only if the pipes fail.
     pub async fn serve(&mut self) -> StageError {
         loop {
             let mut name = String::new();
@@ -118,7 +120,8 @@ impl<'f> WalFeed<'f> {
         let number = segment_of(name, *segment_bytes);
         let is_history =
             name.strip_suffix(".history").is_some_and(|it| u32::from_str_radix(it, 16).is_ok());
-        // PostgreSQL falls back to the file of an older timeline, which has another history beyond the fork.
+        // Refuse files of other timelines. PostgreSQL would fall back to an older timeline's
+        // segment, whose content differs after the fork.
         if !is_history
             && number.is_none_or(|number| line.segment_file_name(number, *segment_bytes) != name)
         {
@@ -151,7 +154,8 @@ impl<'f> WalFeed<'f> {
                 let (uid, gid) = programs.owner.unzip();
                 return std::os::unix::fs::chown(&to, uid, gid).is_ok();
             }
-            // PostgreSQL needs the history of its target. An archive that began later lacks it.
+            // PostgreSQL needs the target timeline's history file, which an archive that was
+            // started later lacks.
             if name == timeline_history::file_name(line.timeline) {
                 return durable::write_unsynced(&to, &line.to_file_text(), programs.owner).is_ok();
             }
@@ -167,15 +171,17 @@ impl<'f> WalFeed<'f> {
         }
     }
 
-    /// Copies the segment of a fork to the name of each timeline that ends in it. PostgreSQL reads the record
-    /// of a prepared transaction again, under the name of its own timeline. No archive has that file.
+    /// Copies a segment that contains a timeline fork to the name of each timeline that ends in it.
+    /// PostgreSQL rereads a prepared transaction's record under its original timeline's file name,
+    /// which no archive has.
     fn duplicate_fork_segment(&mut self, name: &str) -> Result<(), DiskError> {
         let RestoreRoute { line, segment_bytes, .. } = self.route;
         let (dir, owner) = (self.copy.options.data_dir.join("pg_wal"), self.copy.programs.owner);
         let number = segment_of(name, *segment_bytes);
         for older in line.ancestors.iter().filter(|it| Some(it.end.0 / segment_bytes) == number) {
             let twin = format!("{:08X}{}", older.timeline, &name[8..]);
-            // A twin has records of a later timeline, so it must never reach the archive.
+            // Mark the duplicate as archived. It contains records of a later timeline and must
+            // never reach the archive.
             durable::write_unsynced(&dir.join(format!("archive_status/{twin}.done")), "", owner)?;
             durable::copy(&dir.join("RECOVERYXLOG"), &dir.join(&twin), owner)?;
             self.duplicate_segments.push(twin);
@@ -183,7 +189,8 @@ impl<'f> WalFeed<'f> {
         Ok(())
     }
 
-    /// Removes the twins after the replay. Its last checkpoint has saved each prepared transaction.
+    /// Removes the duplicated fork segments after the replay, whose last checkpoint has saved all
+    /// prepared transactions.
     pub fn remove_duplicates(&self) -> Result<(), DiskError> {
         let dir = self.copy.options.data_dir.join("pg_wal");
         self.duplicate_segments.iter().try_for_each(|twin| {
@@ -192,12 +199,13 @@ impl<'f> WalFeed<'f> {
         })
     }
 
-    /// Why a replay has stopped early, if the archive is the cause.
+    /// Returns the reason why the replay stopped early, if the archive is the cause.
     pub fn failure(&self) -> Option<StageError> {
         self.first_failure.as_ref().map(refused)
     }
 
-    /// Fails unless the server has read each archived segment to its end. It asks for the next one only then.
+    /// Fails unless the server has read every archived segment to its end, which it shows by
+    /// requesting the following segment.
     pub fn check_fully_replayed(&self) -> Result<(), StageError> {
         let RestoreRoute { line, segment_bytes, last_archived, .. } = self.route;
         match self.failure() {

@@ -1,13 +1,13 @@
-//! An upgraded copy follows the primary by logical replication.
+//! Keeps an upgraded copy current with the primary by logical replication.
 //!
-//! The copy begins as a standby. Each database gets a publication and a slot, the copy replays beyond these,
-//! and is promoted. After `pg_upgrade` it subscribes from the position of its promotion, so no table is
-//! copied row by row.
+//! The copy starts as a standby. Each database gets a publication and a slot, and the copy replays
+//! past them and is promoted. After `pg_upgrade` it subscribes from the LSN of its promotion, so no
+//! table is copied row by row.
 //!
-//! Logical replication carries rows and nothing else. So each other change must be carried here (sequences,
-//! the transaction counter), or end the upgrade (schemas, roles, large objects). Such changes are recorded
-//! and not refused: an upgrade that can be repeated is worth less than the application's statement. The
-//! records only end an upgrade early. [`super::equal`] has the last word.
+//! Logical replication transfers only rows. Sequences and the transaction counter are transferred
+//! here, and changes to schemas, roles or large objects abort the upgrade. Such changes are
+//! recorded instead of rejected, because an upgrade can be repeated and the application's
+//! statements must not fail. The records only abort early: [`super::equal`] makes the final check.
 
 use std::time::Duration;
 
@@ -22,14 +22,15 @@ use crate::capability::{ProgressCallback, StageError};
 use crate::postgres::compare;
 use crate::postgres::config::quoting::conn_value;
 
-/// The copy is near enough for the stop if a mark reaches it within this time.
+/// The copy counts as caught up if a marker commit reaches it within this time.
 const CAUGHT_UP_LAG: Duration = Duration::from_millis(700);
-/// A worker tries again after an error. More errors than this are of a change that it cannot apply.
+/// Number of apply errors tolerated. A worker retries after each one, so more errors indicate a
+/// change that it cannot apply.
 const MAX_ERRORS: u32 = 3;
-/// The statements for so many sequences fit into one answer of `psql`.
+/// Number of sequences transferred per batch, so that their statements fit into one `psql` output.
 const SEQUENCE_BATCH_SIZE: usize = 2_000;
-/// A sender that stays connected to it would make the application's `CREATE DATABASE` fail. So it is not
-/// followed, and is compared as a whole while clients wait.
+/// The database that is not replicated, because a WAL sender connected to it would make
+/// `CREATE DATABASE` fail. It is compared in full during the write pause.
 pub(super) const UNREPLICATED_DATABASE: &str = "template1";
 
 const OBSTACLES_SQL: &str = "SELECT format('table %s has no primary key or replica identity', c.oid::regclass)
@@ -48,7 +49,7 @@ SELECT format('trigger %I of %s would fire twice', tgname, tgrelid::regclass) FR
 SELECT 'it has large objects' FROM pg_largeobject_metadata LIMIT 1;
 SELECT format('subscription %I would go on writing', subname) FROM pg_subscription
   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database());";
-/// Under `REPLICA IDENTITY FULL` without a primary key, the subscriber changes the first row whose columns
+/// Under `REPLICA CONSTRAINT_IDENTITY_SQL FULL` without a primary key, the subscriber changes the first row whose columns
 /// are all equal by their types' default operators (`tuples_equal` in PostgreSQL's `execReplication.c`).
 ///
 /// - A type without such an operator, such as `json` or `point`, stops replication at the first `UPDATE` or
@@ -94,7 +95,8 @@ const DROP_SLOTS_SQL: &str = "DO $$ BEGIN LOOP
   EXCEPTION WHEN object_in_use THEN PERFORM pg_sleep(0.01);
   END;
 END LOOP; END $$";
-/// The common changes that no event trigger sees.
+/// Hashes the roles, databases, tablespaces and their settings, whose changes no event trigger
+/// sees.
 const SHARED_CATALOGS_HASH_SQL: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
   SELECT a::text FROM pg_authid a UNION ALL SELECT m::text FROM pg_auth_members m
   UNION ALL SELECT s::text FROM pg_db_role_setting s UNION ALL SELECT t::text FROM pg_tablespace t
@@ -103,24 +105,25 @@ const SEQUENCE_VALUES_SQL: &str =
     "SELECT format($f$SELECT format('SELECT pg_catalog.setval(%%L, %%s, %%L);', %L,
   last_value, is_called) FROM %s$f$, oid::regclass, oid::regclass)
   FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't' ORDER BY oid";
-/// Transactions of the server's own workers, which the end of the clients' sessions has not ended.
+/// Counts the write transactions that remain after client sessions were terminated, such as those
+/// of background workers.
 const WRITER_COUNT_SQL: &str = "SELECT count(*) FROM pg_stat_activity
   WHERE backend_xid IS NOT NULL AND usename <> 'regent_agent' AND backend_type <> 'autovacuum worker'";
 
-/// The transactions that a new slot waits for.
+/// Lists the open transactions that the creation of a slot waits for.
 const OPEN_TRANSACTIONS_SQL: &str =
     "SELECT format('the prepared transaction %L', gid) FROM pg_prepared_xacts
   UNION ALL SELECT format('the transaction of session %s (%s)', pid, usename) FROM pg_stat_activity
   WHERE backend_xid IS NOT NULL AND xact_start < now() - interval '1 s' LIMIT 3";
 
-/// The publications of one upgrade.
+/// The logical replication from the primary to the copy in one upgrade.
 pub(super) struct UpgradeReplication {
     primary: Psql,
     databases: Vec<(u32, String)>,
     shared_catalogs_hash: String,
 }
 
-/// Why this primary cannot be followed.
+/// Returns the reasons why this primary cannot be upgraded by logical replication.
 pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError> {
     let mut all: Vec<_> = primary
         .run_in_each_database(&format!("{OBSTACLES_SQL}\n{INCOMPARABLE_COLUMNS_SQL}"))
@@ -140,7 +143,7 @@ pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError>
         .collect())
 }
 
-/// Removes all that an upgrade has made in a server.
+/// Removes the slots, publications and schema that a logical upgrade created on `server`.
 pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
     server.run("postgres", DROP_SLOTS_SQL).await?;
     if server.run("postgres", "SELECT pg_is_in_recovery()").await? == "f" {
@@ -149,14 +152,15 @@ pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
     Ok(())
 }
 
-/// The position up to which a server has inserted WAL.
+/// Returns the server's current WAL insert LSN.
 pub(super) async fn insert_lsn(server: &Psql) -> Result<Lsn, StageError> {
     let text = server.run("postgres", "SELECT pg_current_wal_insert_lsn()").await?;
     text.parse().map_err(|_| refused(format!("{text:?} is not a valid LSN")))
 }
 
 impl UpgradeReplication {
-    /// Makes publications and slots. The copy must replay the primary's present WAL before it is promoted.
+    /// Creates the publications and slots. The copy must replay the primary's current WAL before it
+    /// is promoted.
     pub async fn publish(
         primary: Psql,
         progress: ProgressCallback<'_>,
@@ -164,7 +168,7 @@ impl UpgradeReplication {
         remove(&primary).await?;
         primary.run("postgres", &compare::grant_privileges_sql(primary.programs.version)).await?;
         let shared_catalogs_hash = primary.run("postgres", SHARED_CATALOGS_HASH_SQL).await?;
-        // A table without a key may be newer than the plan.
+        // Check again, because a table without a key may have been created since the plan.
         StageError::fail_if_any(obstacles(&primary).await?)?;
         let mut databases = primary.databases().await?;
         databases.retain(|(_, name)| name != UNREPLICATED_DATABASE);
@@ -195,21 +199,22 @@ impl UpgradeReplication {
         Ok(Self { primary, databases, shared_catalogs_hash })
     }
 
-    /// Takes out of the promoted copy what only the primary needs.
+    /// Removes the publications and event triggers from the promoted copy, since only the primary
+    /// needs them.
     pub async fn unpublish(&self, copy: &Psql) -> Result<(), StageError> {
         copy.run_in_each_database(&publication::unpublish()).await.map(drop)
     }
 
-    /// The count of workers that the copy's server needs.
+    /// Returns the number of logical replication workers that the copy's server needs.
     pub fn worker_count(&self) -> usize {
         self.databases.len() + 1
     }
 
-    /// Has the upgraded copy apply each transaction that committed after `fork`.
+    /// Subscribes the upgraded copy to every transaction that committed after `fork`.
     pub async fn subscribe(&self, copy: &Psql, fork: Lsn) -> Result<(), StageError> {
         let Psql { socket_dir, port, user, .. } = &self.primary;
         let (host, user) = (conn_value(&socket_dir.to_string_lossy()), conn_value(user));
-        // As the owner of each table, the worker would be refused by row security.
+        // Running as each table's owner, the worker would be rejected by row-level security.
         let owner =
             if copy.programs.version >= 16 { ", run_as_owner = true, streaming = off" } else { "" };
         // The subscription asks the primary for its tables. Older minor versions of PostgreSQL 15 to 18
@@ -231,7 +236,7 @@ impl UpgradeReplication {
         Ok(())
     }
 
-    /// Fails if the primary has a change that the copy will never get.
+    /// Fails if the primary has a change that replication cannot deliver to the copy.
     pub async fn check_replicable(&self) -> Result<(), StageError> {
         let each = self.databases.iter().map(async |(_, name)| {
             let found = self.primary.run(name, &publication::unreplicated_changes_sql()).await?;
@@ -253,7 +258,7 @@ impl UpgradeReplication {
         }
     }
 
-    /// Commits a mark in each database, and waits until the copy has all marks.
+    /// Commits a marker row in each database, and waits until the copy has all of them.
     pub async fn sync_with_markers(&self, copy: &Psql) -> Result<(), StageError> {
         let mark = rand::random::<u64>();
         let each = self.databases.iter().map(async |(_, name)| {
@@ -268,8 +273,9 @@ impl UpgradeReplication {
         try_join_all(each).await.map(drop)
     }
 
-    /// Uses up transaction numbers on the copy until it has passed the primary. Rollbacks and savepoints take
-    /// numbers that replication never uses, and applications order rows by a stored `xid8`.
+    /// Consumes transaction IDs on the copy until it has passed the primary. Rollbacks and
+    /// savepoints use IDs that replication does not, and applications may order rows by a stored
+    /// `xid8`.
     async fn advance_xid_counter(&self, copy: &Psql) -> Result<(), StageError> {
         let now = self.primary.run("postgres", "SELECT pg_current_xact_id()").await?;
         let sql = format!(
@@ -278,7 +284,7 @@ impl UpgradeReplication {
         copy.run("postgres", &sql).await.map(drop)
     }
 
-    /// Returns when the copy is near enough for a short stop.
+    /// Waits until the copy's lag is small enough for a short write pause.
     pub async fn catch_up(
         &self,
         copy: &mut StagedServer,
@@ -299,7 +305,8 @@ impl UpgradeReplication {
                 done = async { tokio::try_join!(self.sync_with_markers(&psql), self.advance_xid_counter(&psql)) } => drop(done?),
                 error = monitor => return Err(error),
             }
-            // Each database costs two processes, whatever the lag.
+            // Allow extra time per database, because each needs two `psql` processes regardless of
+            // the lag.
             if begun.elapsed()
                 < CAUGHT_UP_LAG
                     + POLL_INTERVAL * 5 * u32::try_from(self.databases.len()).unwrap_or(1)
@@ -309,7 +316,7 @@ impl UpgradeReplication {
         }
     }
 
-    /// Says how far the copy is behind, and fails if it cannot catch up.
+    /// Reports the copy's lag, and fails if it cannot catch up.
     pub async fn check_progress(
         &self,
         copy: &mut StagedServer,
@@ -331,8 +338,8 @@ impl UpgradeReplication {
         Ok(())
     }
 
-    /// With the clients shut out: waits until no transaction writes. Returns the position from which on the
-    /// primary must have no change of a table.
+    /// Waits until no transaction is writing, after clients have been locked out. Returns the LSN
+    /// after which the primary must not change any table.
     pub async fn wait_for_writers(&self) -> Result<Lsn, StageError> {
         let sql = format!(
             "SELECT pg_current_wal_insert_lsn(); SELECT ({WRITER_COUNT_SQL}), count(*) FROM pg_prepared_xacts"
@@ -349,7 +356,8 @@ impl UpgradeReplication {
         }
     }
 
-    /// Brings the last changes, the sequences and the transaction counter over, and ends the replication.
+    /// Transfers the last changes, the sequences and the transaction counter to the copy, and ends
+    /// the replication.
     pub async fn drain(&self, copy: &Psql) -> Result<(), StageError> {
         tokio::try_join!(
             self.sync_with_markers(copy),
@@ -388,7 +396,7 @@ impl UpgradeReplication {
         Ok(())
     }
 
-    /// The way to the primary as its superuser.
+    /// Returns the superuser `psql` handle for the primary.
     pub fn primary(&self) -> &Psql {
         &self.primary
     }

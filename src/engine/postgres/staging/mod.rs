@@ -1,27 +1,29 @@
-//! The staged copy of a cutover: a second cluster beside the data directory, which takes its place at the
-//! end.
+//! Builds the staged copy for a cutover (a restore or a major upgrade): a second cluster next to
+//! the data directory, which finally replaces it. One instance, the builder, creates the copy, and
+//! the others clone it.
 //!
-//! | file | what it has |
+//! | file | purpose |
 //! |---|---|
-//! | `check`, `build` | the stages of a cutover |
-//! | `restore`, `upgrading` | the builder's steps for each goal |
-//! | `prepared`, `bundle` | a standby's copy of a physical upgrade, and the new catalogs for it |
-//! | `foresight` | the late failures of an upgrade that its plan can know |
-//! | `equal` | the proof that an upgraded copy equals the old database |
-//! | `remains` | what no copy has: logical slots, unlogged rows, prepared transactions |
-//! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
-//! | `newest_commit` | the check that a restored copy is not later than its target |
-//! | `publication` | what the logical way keeps in the primary's databases |
-//! | `server`, `sandbox`, `feed` | the copy's server, its limits, and its way to the archive |
-//! | `wait` | the bounds of each wait for that server |
+//! | `check`, `build` | the phases of a cutover |
+//! | `restore`, `upgrade_steps` | the builder's steps for a restore and for an upgrade |
+//! | `prepared`, `bundle` | a standby's copy in a physical upgrade, and its new catalogs |
+//! | `preflight` | detecting in advance what would make an upgrade fail |
+//! | `equal` | verifying that an upgraded copy equals the old database |
+//! | `remains` | what a copy loses: logical slots, unlogged rows, prepared transactions |
+//! | `recover`, `upgrade`, `logical` | the methods by which a copy gets its data |
+//! | `newest_commit` | checking that a restored copy has no commit after its target |
+//! | `publication` | the objects that a logical upgrade creates on the primary |
+//! | `server`, `sandbox`, `feed` | the copy's server, its isolation, and its access to archived WAL |
+//! | `wait` | time limits for waiting on that server |
 //! | `subscriptions` | the service's own subscriptions |
-//! | `dirs` | the exchange of the directories |
-//! | `tally` | what was committed after a position |
-//! | `trial` | the restore of a drill |
-//! | `archive_clone` | the clone of one standby from the archive, which is no cutover |
+//! | `dirs` | swapping the directories |
+//! | `tally` | listing the commits after an LSN |
+//! | `restore_drill` | test restores for drills |
+//! | `archive_clone` | cloning a standby from the archive, which is not a cutover |
 //!
-//! Nothing here may change the instance's own data directory before [`Staging::swap`]. The exceptions are of
-//! a logical upgrade: the schema `regent_upgrade`, and the rights of the role that compares.
+//! Nothing here may change the instance's own data directory before [`Staging::swap`], except that
+//! a logical upgrade creates the schema `regent_upgrade` and grants privileges to the role that
+//! compares the data.
 
 mod archive_clone;
 mod build;
@@ -81,7 +83,7 @@ pub use crate::capability::StageError;
 
 pub use self::restore_drill::{RestoreDrillResult, RestoreDrillSpec};
 
-/// A server has read its access rules within this time.
+/// Time within which a server is expected to reload its access rules.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl StagedCopy {
@@ -90,7 +92,8 @@ impl StagedCopy {
         source: &SourceServer,
         progress: ProgressCallback<'_>,
     ) -> Result<(), StageError> {
-        // A cutover has no second attempt with more patience, and the source's checkpoint may take minutes.
+        // Allow a long stall, because a cutover is not retried and the source's checkpoint may take
+        // minutes.
         let copy_stall_timeout = self.options.copy_stall_timeout.max(Duration::from_secs(900));
         let options = PostgresOptions {
             bin_dir: Some(self.programs.bin.clone()),
@@ -111,7 +114,8 @@ impl StagedCopy {
         }
     }
 
-    /// Clones the instance's own server. The certificate does not name the loopback address.
+    /// Clones the instance's own server over loopback. TLS is off, because the server's certificate
+    /// does not cover that address.
     async fn clone_local_server(
         &self,
         progress: ProgressCallback<'_>,
@@ -124,11 +128,13 @@ impl StagedCopy {
         Ok((plain, source))
     }
 
-    /// The settings of a stream under a name that no sync set has. Its slot ends with the stream.
+    /// Returns the settings for streaming from `source` with a temporary slot, under a name that is
+    /// never a synchronous standby.
     fn streaming_settings(&self, source: &SourceServer) -> CommandLineSettings {
         let me = MemberName::parse("regent_staged").expect("it is a name");
         let upstream = Upstream { host: source.host.clone(), port: source.port, me, slot: None };
-        // A source that is busy with a copy must not end the stream, and with it the slot.
+        // Use long timeouts, so that a source busy with a clone does not end the stream and with it
+        // the temporary slot.
         let patient = managed::conninfo(&upstream, &self.options)
             + " tcp_user_timeout=60000 keepalives_count=60 options='-c wal_sender_timeout=60000'";
         CommandLineSettings::from([
@@ -137,14 +143,16 @@ impl StagedCopy {
         ])
     }
 
-    /// Starts it as a standby, and waits for its stream. The stream has the certificates of `login`.
+    /// Starts the copy as a standby of `source` and waits until it streams, using the TLS settings
+    /// of `login`.
     async fn follow(
         &self,
         (login, source): (&Self, &SourceServer),
         (reach, mut settings): (NetworkAccess, CommandLineSettings),
         progress: ProgressCallback<'_>,
     ) -> Result<StagedServer, StageError> {
-        // The WAL of a long clone takes long to replay, and the stream's own slot begins only after that.
+        // Retain WAL with a temporary slot. After a long clone the replay takes a while, and the
+        // stream's own slot is created only afterwards.
         let hold = async {
             let mut session = ReplicationClient::open(&login.options, source).await.ok()?;
             let name = format!("regent_staged_{:08x}", rand::random::<u32>());
@@ -168,7 +176,8 @@ impl StagedCopy {
     }
 }
 
-/// What one agent does for cutovers. Its server ends when it is dropped.
+/// One agent's state and operations for restores and upgrades. Dropping it stops the staged copy's
+/// server.
 pub struct Staging {
     live: Arc<Postgres>,
     postmaster: Arc<dyn ServerProcess>,
@@ -176,27 +185,29 @@ pub struct Staging {
     staged: Option<(StagedCopy, StagedServer)>,
     logical_follower: Option<logical::UpgradeReplication>,
     tally: Option<tally::CommitTally>,
-    /// Of a logical upgrade: the catalogs from which the copy began, and the rows that are left for the
-    /// pause.
+    /// In a logical upgrade, a record of the catalogs from which the copy started. `busy_rows`
+    /// holds the rows that are compared during the write pause.
     initial_catalogs: Option<equal::DataFingerprint>,
     busy_rows: Vec<super::compare::BusyRows>,
-    /// Notes of earlier steps for the report of the stop.
+    /// Notes from earlier steps, which are reported when the service stops for the cutover.
     notes: Vec<String>,
     extensions: Vec<String>,
-    /// The cutover whose swap is still to come.
+    /// The cutover whose directory swap has not happened yet, if any.
     pending_cutover: Option<CutoverOrder>,
-    /// Of a physical upgrade, on the builder: the port at which the standbys' copies follow its copy, and how
-    /// many did before the pause.
+    /// On the builder of a physical upgrade, the port on which the standbys' copies stream from its
+    /// copy, and how many did so before the write pause.
     downstream_copies: Option<(u16, u32)>,
-    /// The same on a standby: `staged` is such a copy, and still of the old version.
+    /// True on a standby in a physical upgrade while `staged` follows the builder's copy and still
+    /// has the old version.
     is_prepared: bool,
     differences: KnownDifferences,
-    /// That of the server whose backup was restored.
+    /// The `archive_timeout` of the server whose backup was restored.
     archive_timeout: Option<Duration>,
 }
 
 impl Staging {
-    /// Of the instance `me`, whose own server `postmaster` signals.
+    /// Creates the staging state for instance `me`. `postmaster` sends signals to the instance's
+    /// own server.
     pub fn new(live: Arc<Postgres>, postmaster: Arc<dyn ServerProcess>, me: InstanceName) -> Self {
         Self {
             live,
@@ -217,13 +228,14 @@ impl Staging {
         }
     }
 
-    /// Fails if the swap of this cutover would fail. [`Self::look`] asks again from here on.
+    /// Fails if this cutover's swap would fail, and remembers the cutover so that [`Self::look`]
+    /// repeats the check.
     fn expect_swap(&mut self, order: &CutoverOrder) -> Result<(), StageError> {
         self.pending_cutover = Some(order.clone());
         Ok(dirs::can_swap(&self.live.options, order)?)
     }
 
-    /// An empty copy with this host's settings.
+    /// Reserves the directory for an empty staged copy with this host's settings.
     fn new_copy(&self, order: &CutoverOrder, version: u32) -> Result<StagedCopy, StageError> {
         let (live, programs) = (&self.live.options, self.live.options.programs(version)?);
         let options = PostgresOptions {
@@ -238,8 +250,8 @@ impl Staging {
         Ok(StagedCopy { options, programs })
     }
 
-    /// The way to the instance's own server as its superuser. Only PostgreSQL's user of this host gets in,
-    /// and that user owns the files anyway.
+    /// Enables superuser access to the instance's own server, and returns a `psql` handle for it.
+    /// Only PostgreSQL's local OS user is admitted, who owns the files anyway.
     async fn superuser_psql(&self) -> Result<Psql, StageError> {
         let (options, by) = (&self.live.options, Instant::now() + RELOAD_TIMEOUT);
         let missing = || {
@@ -268,16 +280,17 @@ impl Staging {
             pg_hba::admit(options, SuperuserAccessPurpose::Upgrade, user.as_deref(), it.owner)
         };
         if self.live.modify_files(change).await? {
-            // A server that does not run reads the rules when it starts.
+            // A failure is harmless, because a stopped server reads the rules when it starts.
             let _ = self.postmaster.reload().await;
         }
         Ok(())
     }
 
-    /// Of the other instances: copies the builder's copy at `source`, and follows it.
+    /// On an instance other than the builder, clones the builder's staged copy at `source` and
+    /// streams from it.
     ///
     /// # Errors
-    /// When this host lacks an extension, or cannot reach the builder.
+    /// Fails if this host lacks an extension or cannot reach the builder.
     pub async fn copy(
         &mut self,
         order: &CutoverOrder,
@@ -297,7 +310,8 @@ impl Staging {
             if !is_cloned && let Err(error) = copy.clone_from(source, progress).await {
                 return Err(self.explain_clone_failure(order, error).await);
             }
-            // The stream ends with the builder's old server. Each try for another one costs a process.
+            // Retry less often, because the stream ends when the builder's old server stops and
+            // each reconnect costs a process.
             let patience =
                 self.is_prepared.then(|| ("wal_retrieve_retry_interval", "500".to_owned()));
             let plain =
@@ -314,10 +328,11 @@ impl Staging {
         Ok(())
     }
 
-    /// Of the other instances: completes the copy, and stops its server (R4).
+    /// On an instance other than the builder, completes the staged copy and stops its server, as
+    /// the final data swap (R4) requires.
     ///
     /// # Errors
-    /// As [`Self::copy`].
+    /// Fails if this host lacks an extension, or cannot get the remaining WAL from the builder.
     pub async fn seal(
         &mut self,
         order: &CutoverOrder,
@@ -343,7 +358,8 @@ impl Staging {
         self.stop_server().await
     }
 
-    /// Gives the copy this host's files again, if they have changed since it was made, as by `ALTER SYSTEM`.
+    /// Copies this host's configuration files into the staged copy again if they have changed, for
+    /// example by `ALTER SYSTEM`.
     async fn refresh_config_files(&self) -> Result<(), StageError> {
         let Some((StagedCopy { options, programs }, _)) = &self.staged else { return Ok(()) };
         if !host_files::has_changed_since_staging(&self.live.options, options)? {
@@ -364,10 +380,10 @@ impl Staging {
         Ok(crate::postgres::pgdata::start::remove_start_options(&copy.options)?)
     }
 
-    /// Fails if a copy that waits for its next stage can no longer be used.
+    /// Checks that a staged copy that is waiting for its next phase is still usable.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason why the copy can no longer be used.
     pub async fn check_staged_copy(&mut self) -> Result<(), StageError> {
         if self.staged.is_some() {
             self.check_no_tablespaces()?;
@@ -377,7 +393,8 @@ impl Staging {
         }
         match (&mut self.staged, &self.logical_follower) {
             (Some((_, server)), Some(follower)) => follower.check_progress(server, &drop).await,
-            // A restartpoint now shortens the stop in the pause. It does nothing without a new checkpoint.
+            // A restartpoint now shortens the shutdown during the write pause. It does nothing
+            // without a new checkpoint.
             (Some((_, server)), None) if self.is_prepared => {
                 let _ = server.psql.run("postgres", "CHECKPOINT").await;
                 server.ensure_running()
@@ -387,10 +404,11 @@ impl Staging {
         }
     }
 
-    /// Exchanges the directories, while no server of the instance runs. Returns whether that was still to do.
+    /// Swaps the staged copy with the data directory. The instance's server must be stopped.
+    /// Returns false if the swap was already done.
     ///
     /// # Errors
-    /// When a directory cannot be renamed; the same call goes on.
+    /// Fails if a directory cannot be renamed. Calling it again resumes the swap.
     pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError> {
         self.pending_cutover = None;
         if let Err(error) = self.stop_server().await {
@@ -413,10 +431,10 @@ impl Staging {
         Ok(self.live.run_file_io(|options, it| dirs::remove_staged(options, it.owner)).await?)
     }
 
-    /// Removes all that a cutover has left on this host, except kept data.
+    /// Removes everything that a cutover left on this host, except the retained previous data.
     ///
     /// # Errors
-    /// When a file cannot be removed.
+    /// Fails if a file cannot be removed.
     pub async fn clean_up(&mut self) -> Result<(), StageError> {
         (self.logical_follower, self.tally, self.extensions, self.pending_cutover) =
             (None, None, Vec::new(), None);
@@ -426,10 +444,10 @@ impl Staging {
         self.set_superuser_access(None).await
     }
 
-    /// Removes the slots and publications of a logical upgrade that was given up, from the running server.
+    /// Removes the slots and publications of an aborted logical upgrade from the running server.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// Fails if the server does not respond.
     pub async fn unpublish(&mut self) -> Result<(), StageError> {
         (self.staged, self.logical_follower) = (None, None);
         if self.live.options.socket_dir.is_none() {
@@ -439,10 +457,10 @@ impl Staging {
         self.set_superuser_access(None).await.and(removed)
     }
 
-    /// Removes the data that cutovers have kept.
+    /// Deletes the previous data directories that restores and upgrades have retained.
     ///
     /// # Errors
-    /// When a file cannot be removed.
+    /// Fails if a file cannot be removed.
     pub async fn discard_kept(&self) -> Result<(), StageError> {
         // The operator may need the space of the kept data in order to get the server running again.
         if let Err(error) = self.live.record_kept_timelines().await {

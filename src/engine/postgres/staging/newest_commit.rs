@@ -1,7 +1,9 @@
-//! The check that a restored copy contains no commit after its target time (R7).
+//! Verifies that a restored copy contains no commit after its target time, for the exact recovery
+//! target rule (R7).
 //!
-//! PostgreSQL stops before the first commit that is later than the target, but it does not check the state
-//! from which it starts. If that state is already too late, the replay stops at once and reports success.
+//! PostgreSQL stops before the first commit that is later than the target, but does not check the
+//! state from which it starts. If that state is already too late, the replay stops immediately and
+//! reports success.
 
 use std::time::Duration;
 
@@ -20,7 +22,8 @@ use crate::postgres::pgdata::pg_control;
 use crate::postgres::times;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// NULL if the server has replayed no commit since its start.
+/// SQL expression for the time of the last replayed commit in Unix milliseconds. It is NULL if the
+/// server has replayed no commit since its start.
 const LAST_COMMIT_MS: &str =
     "ceil(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
 /// A checkpoint records its time in whole seconds, rounded down.
@@ -29,7 +32,7 @@ const CHECKPOINT_ROUNDING_MS: u64 = 1_000;
 /// What is known about the newest commit in a copy of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewestCommit {
-    /// The server has replayed a commit of this time.
+    /// The last commit that the server replayed has this time.
     At(WallMs),
     /// The server has replayed no commit, and the state from which it started is not later than this time.
     NotAfter(WallMs),
@@ -42,7 +45,7 @@ impl NewestCommit {
         at
     }
 
-    /// Of a running standby.
+    /// Queries a running standby for its newest commit.
     pub async fn of_standby(
         options: &PostgresOptions,
         standby: &SourceServer,
@@ -68,8 +71,9 @@ impl NewestCommit {
         })
     }
 
-    /// Of a backup that has been written into `copy` and is not replayed yet. The backup program's time may
-    /// come from another host's clock, so the checkpoint in the control file counts too.
+    /// Returns the bound for a backup that was restored into `copy` but not replayed yet. The
+    /// control file's checkpoint time also counts, because the backup program may have used another
+    /// host's clock.
     pub async fn of_backup(copy: &StagedCopy, ended: WallMs) -> Result<Self, StageError> {
         let fields = pg_control::fields(&copy.options.data_dir, &copy.programs).await?;
         let checkpoint = fields
@@ -79,7 +83,7 @@ impl NewestCommit {
         Ok(Self::NotAfter(ended.max(checkpoint)))
     }
 
-    /// Of a copy that was in this state, and that `server` has replayed since.
+    /// Updates the bound with the last commit that `server` has replayed since, if any.
     pub async fn after_replay(self, server: &StagedServer) -> Result<Self, StageError> {
         let answer = server.psql.run("postgres", &format!("SELECT {LAST_COMMIT_MS}")).await?;
         if answer.is_empty() {

@@ -1,7 +1,9 @@
-//! The failures that would end an upgrade only after its copy is made, and that its plan can know in seconds.
+//! Detects within seconds the problems that would otherwise abort an upgrade only after its copy
+//! has been made.
 //!
-//! `pg_upgrade --check` would know some of them, but it needs the live data directory, and ends at its first
-//! finding. So the catalogs are asked here. Nothing may be refused that an upgrade would carry.
+//! `pg_upgrade --check` finds some of them, but it needs the live data directory and stops at the
+//! first finding. So this module queries the catalogs. It must not reject anything that an upgrade
+//! could handle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -22,18 +24,18 @@ use crate::postgres::names::REWIND_ROLE;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 
-/// The catalogs of one database are read within this time.
+/// Time limit for reading the catalogs of one database.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// A plan names so many objects of a kind in each database.
+/// Maximum number of objects of one kind that are listed for each database.
 const MAX_LISTED: usize = 5;
 const CONNECTABLE_DATABASES_SQL: &str =
     "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY oid";
-/// Each library that a function of the application needs, with one such function.
+/// Selects each shared library that an application function needs, with one such function.
 const LIBRARIES_SQL: &str =
     "SELECT substr(probin, 9) || ' function ' || min(p.oid::regprocedure::text)
   FROM pg_proc p WHERE p.oid >= 16384 AND probin LIKE '$libdir/%' GROUP BY probin";
-/// Each setting of a function, a role or a database, with one object that has it. Any name with a dot is
-/// allowed.
+/// Selects each parameter set on a function, role or database, with one object that sets it. Names
+/// with a dot are skipped, because every version accepts them.
 const OBJECT_SETTINGS_SQL: &str = "SELECT name || ' ' || min(object) FROM (
     SELECT proconfig, 'function ' || oid::regprocedure FROM pg_proc WHERE oid >= 16384
     UNION ALL SELECT setconfig, concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole,
@@ -42,7 +44,8 @@ const OBJECT_SETTINGS_SQL: &str = "SELECT name || ' ' || min(object) FROM (
       WHERE coalesce(datname, 'postgres') = current_database()
   ) objects (config, object), unnest(config) it, split_part(it, '=', 1) name
     WHERE name !~ '[. ]' GROUP BY name";
-/// The comparison names tables and columns in its statements, which are UTF-8.
+/// Finds a table or column name that cannot be converted to UTF-8, the encoding of the comparison's
+/// statements.
 const NON_UTF8_NAMES_SQL: &str = "DO $$ DECLARE it text; found text := ''; BEGIN
   FOR it IN SELECT name FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0,
       format('%s.%I', c.oid::regclass, attname) name
@@ -65,7 +68,7 @@ const CHANGED_ARRAY_FUNCTIONS_SQL: &str =
     "SELECT oid FROM pg_proc WHERE oid < 16384 AND (proname = 'width_bucket' AND pronargs = 2
   OR proname ~ '^array_(append|cat|prepend|remove|replace|positions?)$')";
 
-/// The databases that `pg_upgrade` or the comparison cannot take.
+/// Returns a query for the databases that `pg_upgrade` or the comparison cannot handle.
 fn database_obstacles_sql(old: u32, new: u32) -> String {
     let locale =
         "translate(lower(replace(concat(encoding, datcollate, datctype), 'POSIX', 'C')), '-', '')";
@@ -88,7 +91,8 @@ fn database_obstacles_sql(old: u32, new: u32) -> String {
     )
 }
 
-/// The stored columns whose values `pg_upgrade` cannot keep, also within arrays, domains, rows and ranges.
+/// Returns a query for the stored columns whose types `pg_upgrade` cannot preserve, including those
+/// within arrays, domains, composite types and ranges.
 fn column_obstacles_sql(old: u32, new: u32) -> String {
     format!(
         "WITH RECURSIVE parts (whole, part) AS MATERIALIZED (
@@ -112,7 +116,7 @@ fn column_obstacles_sql(old: u32, new: u32) -> String {
     )
 }
 
-/// The script for the objects of one database that the new version refuses.
+/// Returns a script that lists the objects in one database that the new version rejects.
 fn object_obstacles_sql(old: u32, new: u32) -> String {
     let again = "drop it, and make it again afterwards";
     let mut all = vec![column_obstacles_sql(old, new)];
@@ -157,7 +161,8 @@ pub(super) struct EmptyCluster {
 }
 
 impl EmptyCluster {
-    /// Fails if the new version refuses the host's settings, or the backup program refuses that version.
+    /// Creates the cluster. Fails if the new version rejects the host's settings, or if the backup
+    /// program does not support that version.
     pub async fn create(live: &PostgresOptions, new: &Programs) -> Result<Self, StageError> {
         let home = RuntimeDir::new(new, "")?;
         let options = PostgresOptions {
@@ -179,11 +184,12 @@ impl EmptyCluster {
     }
 }
 
-/// The catalogs of the primary. Without a way in as the superuser, the role of comparisons reads them.
+/// Reads the primary's catalogs as the superuser if possible, or else as the role used for
+/// comparisons.
 pub(super) struct CatalogReader<'c> {
     live: &'c Postgres,
     superuser: Option<&'c Psql>,
-    /// The databases that did not let that role in.
+    /// The databases that the comparison role could not connect to.
     unreadable_databases: BTreeSet<String>,
 }
 
@@ -192,7 +198,7 @@ impl<'c> CatalogReader<'c> {
         Self { live, superuser, unreadable_databases: BTreeSet::new() }
     }
 
-    /// The lines that a script prints in a database.
+    /// Runs a script in `database` and returns its output lines.
     async fn lines(&mut self, database: &str, sql: &str) -> Result<Vec<String>, StageError> {
         if let Some(psql) = self.superuser {
             return Ok(psql.run(database, sql).await?.lines().map(str::to_owned).collect());
@@ -218,11 +224,13 @@ impl<'c> CatalogReader<'c> {
             .collect())
     }
 
-    /// One sentence for each object at which the upgrade would fail, with its database and the way out.
+    /// Returns one sentence for each object that would make the upgrade fail, with its database and
+    /// the fix.
     pub async fn obstacles(&mut self, empty: &EmptyCluster) -> Result<Vec<String>, StageError> {
         let (old, new) = (self.live.programs().version, &empty.programs);
         let mut all = self.lines("postgres", &database_obstacles_sql(old, new.version)).await?;
-        // The other questions need the names of the databases, one a line.
+        // The remaining queries list databases one per line, so they are skipped if a name contains
+        // a line break.
         let broken = "SELECT 1 FROM pg_database WHERE datname ~ '[\\n\\r]'";
         let is_listable = self.lines("postgres", broken).await?.is_empty();
         let mut extensions = BTreeSet::new();
@@ -271,7 +279,7 @@ impl<'c> CatalogReader<'c> {
         Ok(all)
     }
 
-    /// One sentence for each database that was not read.
+    /// Returns one sentence for each database that could not be checked.
     pub fn notes(&self) -> impl Iterator<Item = String> {
         let note = |it| {
             format!(

@@ -1,10 +1,13 @@
-//! The standbys' copies of a physical upgrade, which are made while clients write (R10).
+//! Prepares the standbys' copies for a physical upgrade while clients are still writing, following
+//! the standby file linking rule (R10).
 //!
 //! ```text
 //! primary ──> builder's copy ──> standby's copy     both stop at one shutdown checkpoint
 //!             pg_upgrade --link ──> bundle ──>      the standby links the files of its copy
 //! ```
-//! No link leads to the instance's own data, which stays for the way back.
+//!
+//! The builder is the instance that runs `pg_upgrade`. No hard link points to an instance's own
+//! data, which stays intact for a rollback.
 
 use std::time::Duration;
 
@@ -28,13 +31,15 @@ use crate::postgres::pgdata::{durable, pg_control, pg_rewind};
 use crate::postgres::task;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait for a standby to replay a position that its upstream has. Beyond it the standby lags.
+/// Time allowed for a standby to reach an LSN that its upstream has. After that it counts as
+/// lagging.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: usize = 2 << 20;
 const STAGED_STREAMS_SQL: &str =
     "FROM pg_stat_replication WHERE application_name = 'regent_staged'";
 
-/// Waits until `count` copies have followed the promotion. The shutdown sends its checkpoint only to those.
+/// Waits until `count` standby copies have followed the promotion, because only those receive the
+/// shutdown checkpoint.
 pub(super) async fn wait_for_streams(mut server: StagedServer, count: u32) -> StagedServer {
     if count > 0 {
         let have_all = format!(
@@ -46,7 +51,8 @@ pub(super) async fn wait_for_streams(mut server: StagedServer, count: u32) -> St
 }
 
 impl Staging {
-    /// Of the builder: its copy of the old version, which the standbys' copies are to follow.
+    /// On the builder, describes its copy that still has the old version, which the standbys'
+    /// copies will follow.
     pub(super) async fn describe_unconverted(
         &mut self,
         port: u16,
@@ -57,7 +63,7 @@ impl Staging {
         Ok(StagedCopyInfo { port, version, timeline: 0, end, extensions, is_archive_in_use: None })
     }
 
-    /// Of the builder: waits until no copy has WAL left whose replay would lengthen the pause.
+    /// On the builder, waits until no copy has unreplayed WAL that would lengthen the write pause.
     pub(super) async fn await_prepared_copies(
         &mut self,
         progress: ProgressCallback<'_>,
@@ -77,9 +83,9 @@ impl Staging {
         Ok(())
     }
 
-    /// Of a standby: clones its own server, which spares the network. A standby that is down, delayed or
-    /// behind could not follow the builder's copy from there, and one that differs would keep its difference.
-    /// Returns whether the clone is done.
+    /// On a standby, clones its own server to save network traffic, and returns whether that
+    /// succeeded. It is not done if the standby is down, delayed or behind, since the clone could
+    /// not follow the builder's copy, or if its data is known to differ.
     pub(super) async fn clone_locally(
         &self,
         copy: &StagedCopy,
@@ -117,7 +123,8 @@ impl Staging {
         false
     }
 
-    /// Of a standby, in the pause: upgrades the prepared copy by links, or makes room for a clone.
+    /// On a standby during the write pause, upgrades the prepared copy with hard links. If that
+    /// fails, discards the copy so that it is cloned instead.
     pub(super) async fn link_or_discard(
         &mut self,
         order: &CutoverOrder,
@@ -196,8 +203,9 @@ impl Staging {
 }
 
 impl StagedCopy {
-    /// Fetches the builder's bundle. Returns the settings that its standby needs: the control file of the
-    /// bundle has those of `pg_upgrade`.
+    /// Downloads the builder's bundle of upgraded catalogs. Returns the minimum settings that a
+    /// standby of the builder's copy needs, because the bundle's control file has only those of
+    /// `pg_upgrade`.
     async fn download_bundle(
         &self,
         source: &SourceServer,

@@ -1,4 +1,5 @@
-//! How far long work is, and how long the rest will take. Work that stands still gets no estimate.
+//! Formats the progress of a long copy or replay, with an estimate of the remaining time. Stalled
+//! work gets no estimate.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ pub(super) const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) struct ProgressEstimator {
     begun: Instant,
-    /// The bytes that are done, their total, and when the first number last changed.
+    /// Bytes done, total bytes, and the time at which the bytes done last changed.
     last: Mutex<(u64, u64, Instant)>,
 }
 
@@ -19,7 +20,7 @@ impl ProgressEstimator {
         Self { begun, last: Mutex::new((0, 0, begun)) }
     }
 
-    /// Notes the progress, and returns [`Self::text`].
+    /// Records the progress and returns its description.
     pub fn update(&self, bytes: u64, total: u64) -> String {
         let (before, _, since) = *self.last.lock();
         *self.last.lock() = (bytes, total, if bytes == before { since } else { Instant::now() });

@@ -1,20 +1,22 @@
-//! What a logical upgrade keeps in each database of the primary. None of it may fail a statement of the
-//! application.
+//! SQL for the objects that a logical upgrade creates in each database of the primary. None of them
+//! may make an application's statement fail.
 //!
-//! PostgreSQL refuses updates of a published table without a key, and `SET UNLOGGED` of a listed one. So the
-//! publication lists the tables that exist, and an event trigger takes a table off that list when a migration
-//! needs it. A table that is not listed aborts the upgrade (protocol.md R9), whether or not a trigger saw it.
+//! PostgreSQL rejects updates of a published table without a key, and `SET UNLOGGED` on a published
+//! table. So the publication lists the existing tables, and an event trigger removes a table from
+//! it when a migration requires that. Under the upgrade verification rule (R9), an unlisted table
+//! aborts the upgrade, whether or not a trigger saw it.
 
-/// The tables whose rows the copy must get.
+/// SQL condition for the tables whose rows the copy must receive.
 const IS_LOGGED_TABLE: &str = "relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384";
-/// Whether an update of the table `c` can be published.
+/// SQL condition that the table `c` has a replica identity, so that its updates can be published.
 const HAS_IDENTITY: &str = "(relreplident = 'f' OR EXISTS (SELECT FROM pg_index
   WHERE indrelid = c.oid AND indimmediate AND indisvalid
     AND (indisreplident AND relreplident = 'i' OR indisprimary AND relreplident = 'd')))";
 const IS_PUBLISHED: &str = "EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = c.oid
   AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'regent_upgrade'))";
 
-/// The application's event triggers that fire in spite of the session's replica role.
+/// `FROM` clause for the application's event triggers that fire even with
+/// `session_replication_role = replica`.
 const APPLICATION_TRIGGERS: &str =
     "FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') AND evtname !~ '^regent_upgrade'";
 const DISABLE_TRIGGERS_SQL: &str =
@@ -23,7 +25,8 @@ const ENABLE_TRIGGERS_SQL: &str =
     "concat(string_agg(format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname,
   CASE evtenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END), ''))";
 
-/// The owner of a database must still be able to dump it, and `pg_dump` locks each table.
+/// Creates the upgrade's schema and publication. The table is readable by everyone, because
+/// `pg_dump` locks each table and the database owner must still be able to run it.
 const CREATE_SCHEMA_SQL: &str = "CREATE SCHEMA regent_upgrade;
 CREATE TABLE regent_upgrade.event (what text NOT NULL, is_mark boolean NOT NULL DEFAULT false);
 GRANT USAGE ON SCHEMA regent_upgrade TO PUBLIC;
@@ -34,8 +37,9 @@ DROP EVENT TRIGGER IF EXISTS regent_upgrade_drop;
 DROP EVENT TRIGGER IF EXISTS regent_upgrade_end";
 pub(super) const DROP_SCHEMA: &str = "DROP SCHEMA IF EXISTS regent_upgrade CASCADE";
 
-/// One transaction with these statements. The session's replica role keeps the application's event triggers
-/// from firing, except those that are enabled for that role. Others never see these as disabled.
+/// Wraps statements in a transaction in which the application's event triggers do not fire. Those
+/// that the replica role does not suppress are disabled and enabled again within the transaction,
+/// so other sessions never see them disabled.
 pub(super) fn without_event_triggers(statements: &str) -> String {
     format!(
         "BEGIN;
@@ -48,8 +52,9 @@ pub(super) fn without_event_triggers(statements: &str) -> String {
     )
 }
 
-/// The event triggers. Before a statement only its text tells which table it means. After it, that table is
-/// one of those that the session has locked. The handler is for a statement that began before [`remove`].
+/// Returns the SQL that creates the event triggers. Before a statement, only its text shows which
+/// table it affects. Afterwards, that table is among those that the session has locked. The
+/// exception handler covers a statement that began before [`remove`].
 fn create_triggers_sql() -> String {
     format!(
         r"CREATE FUNCTION regent_upgrade.note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -93,8 +98,8 @@ ALTER EVENT TRIGGER regent_upgrade_end ENABLE ALWAYS"
     )
 }
 
-/// The script that publishes a database. Each table is added in a transaction of its own: one that held the
-/// locks of several could deadlock with the application.
+/// Returns the script that publishes a database. Each table is added in its own transaction,
+/// because holding several table locks could deadlock with the application.
 pub(super) fn create() -> String {
     let add = format!(
         "DO $$ DECLARE tab regclass; off text; again text; BEGIN
@@ -110,19 +115,20 @@ pub(super) fn create() -> String {
         .concat()
 }
 
-/// The script that removes triggers and publication. The triggers go first and alone, so that no statement
-/// of the application waits in one for an object that is being dropped.
+/// Returns the script that drops the event triggers and the publication. The triggers are dropped
+/// first in their own transaction, so that no application statement waits inside one for an object
+/// being dropped.
 pub(super) fn unpublish() -> String {
     without_event_triggers(DROP_TRIGGERS)
         + &without_event_triggers("DROP PUBLICATION IF EXISTS regent_upgrade")
 }
 
-/// The script that removes all of it.
+/// Returns the script that drops the event triggers, the publication and the schema.
 pub(super) fn remove() -> String {
     unpublish() + &without_event_triggers(DROP_SCHEMA)
 }
 
-/// The script that prints the changes which the copy will never get.
+/// Returns the script that lists changes that replication cannot deliver to the copy.
 pub(super) fn unreplicated_changes_sql() -> String {
     format!(
         "SELECT 'the schema was changed: ' || what FROM regent_upgrade.event WHERE NOT is_mark

@@ -1,4 +1,5 @@
-//! A copy of an earlier state: a base backup or a delayed standby, and WAL up to a moment.
+//! Point-in-time recovery of a staged copy: starts from a base backup or a delayed standby, and
+//! replays WAL up to a target.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,33 +31,35 @@ use crate::postgres::wal::timeline_history;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An older backup does not help against this failure.
+/// Start of the error message for WAL that ends before the target. An older backup would not help
+/// in this case.
 const WAL_ENDS_PREFIX: &str = "the WAL ends before";
 
-/// The WAL that a copy keeps of its replay, for a look at the transactions that were open at its end.
+/// Amount of replayed WAL that a copy retains, so that the transactions open at the target can be
+/// inspected.
 const WAL_KEEP_SIZE: &str = "256MB";
 
-/// Where a replay ends.
+/// The point at which a replay stops.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplayTarget {
-    /// The last moment whose commits are replayed; `None`: the end of the WAL.
+    /// The latest commit time to replay. `None` means the end of the WAL.
     pub to: Option<WallMs>,
-    /// An earlier record before which it stops instead.
+    /// If set, the replay stops just before the record at this LSN instead.
     pub before: Option<Lsn>,
 }
 
-/// The server of a copy whose replay has ended, and not after its target.
+/// The running server of a copy whose replay has ended at or before its target.
 pub(super) struct RecoveredCopy {
     pub server: StagedServer,
-    /// Where the replay has begun and ended.
+    /// LSN at which the replay began. It ended at `fork`.
     pub redo: Lsn,
     pub fork: Lsn,
     pub newest_commit: NewestCommit,
 }
 
 impl StagedCopy {
-    /// Has the backup program write a backup, and closes the copy. Returns the program's warnings, and the
-    /// backup's `archive_timeout`.
+    /// Restores a backup into the copy and configures it to reject clients. Returns the backup
+    /// program's warnings and the backup's `archive_timeout`.
     pub(super) async fn restore(
         &self,
         archive: &Archive,
@@ -87,10 +90,11 @@ impl StagedCopy {
         Ok((warnings.collect(), archive_timeout))
     }
 
-    /// Gives the copy a directory for its WAL, on the disk that this host has for that.
+    /// Creates the copy's WAL directory, on this host's WAL disk if it has one.
     pub(super) fn make_wal_dir(&self) -> Result<(), crate::DiskError> {
         let (options, programs, dir) = (&self.options, &self.programs, &self.options.data_dir);
-        // A backup may have the link of the host that took it. The directory there is not the copy's.
+        // A backup may contain the `pg_wal` link of the host that took it, whose target does not
+        // belong to this copy.
         let link = dir.join("pg_wal");
         if link.is_symlink() {
             durable::remove(&link)?;
@@ -107,8 +111,8 @@ impl StagedCopy {
         durable::make_dir(&dir.join("pg_wal/archive_status"), programs.owner)
     }
 
-    /// As [`Self::recover`], along a route through the archive. `recent` has WAL that is not archived yet.
-    /// Also returns a warning if the replay has ended with the backup's WAL, before the target.
+    /// Recovers the copy with WAL from the archive, and from `recent` for WAL that is not archived
+    /// yet. Also returns a warning if the WAL ended with the backup, before the target.
     pub(super) async fn recover_archived(
         &self,
         (archive, route, recent): (&Archive, &RestoreRoute, Option<PathBuf>),
@@ -133,8 +137,9 @@ impl StagedCopy {
                 self.recover(start, from.clone(), (target, timeline), reach, tell).await,
                 target.to,
             ) {
-                // PostgreSQL reaches a target time only at a later commit, and this WAL has none. The second
-                // start finds the WAL replayed, and ends the recovery there.
+                // PostgreSQL recognizes a target time only at a later commit, and this WAL has
+                // none. A second start without a target finds the WAL replayed and ends recovery
+                // there.
                 (Err(error), Some(to)) if route.may_end_with_backup && is_end_of_wal(&error) => {
                     let done = self
                         .recover(start, from, (ReplayTarget::default(), timeline), reach, tell)
@@ -168,8 +173,8 @@ impl StagedCopy {
         Ok((done, shortfall))
     }
 
-    /// Replays from the state `start` to the moment, or to the end of the WAL, and begins `timeline` there.
-    /// Fails if the result may contain a commit after the moment.
+    /// Replays from the state `start` to the target or the end of the WAL, and starts `timeline`
+    /// there. Fails if the result may contain a commit after the target time.
     pub(super) async fn recover(
         &self,
         start: NewestCommit,
@@ -195,7 +200,8 @@ impl StagedCopy {
             ]),
             (None, None) => {}
         }
-        // The new timeline's files wait for the archiver of the instance's own server.
+        // An empty `archive_command` keeps the new timeline's files until the instance's own server
+        // archives them.
         settings.extend([("archive_mode", "on".to_owned()), ("archive_command", String::new())]);
         let mut server =
             StagedServer::start(&self.options, &self.programs, reach, settings).await?;
@@ -206,7 +212,8 @@ impl StagedCopy {
         timeline_history::remove_placeholders(dir, 0)?;
         let begun = pg_control::read(dir, &self.programs).await?.timeline;
         let begun = crate::postgres::wal::pg_wal::newest_timeline(dir, begun)?;
-        // Only the replay finds the timeline that holds the moment: the times of commits need not rise.
+        // Only the replay can determine which timeline contains the target time, because commit
+        // times are not monotonic.
         let line = timeline_history::correct_history_file(dir, begun, owner)?;
         let parent = line.ancestors.last();
         let fork =
@@ -250,7 +257,8 @@ impl StagedCopy {
     }
 }
 
-/// Settings for a replay along the timeline `line`. Without readers it needs no setting as high as it was.
+/// Returns the settings for a replay along the timeline `line`. With `hot_standby` off, no setting
+/// has to be as high as on the primary.
 pub(super) fn replay_settings(command: String, line: u32) -> CommandLineSettings {
     CommandLineSettings::from([
         ("restore_command", command),
@@ -260,12 +268,12 @@ pub(super) fn replay_settings(command: String, line: u32) -> CommandLineSettings
     ])
 }
 
-/// A `restore_command` that reads a directory.
+/// Returns a `restore_command` that copies WAL from `dir`.
 pub(super) fn restore_command_for_dir(dir: &Path) -> String {
     format!("cp {}/%f %p 2>/dev/null", shell_quote(&dir.display().to_string()))
 }
 
-/// The bytes of the segments of `route` that a server has replayed, and their total.
+/// Returns the bytes of the restore's WAL segments that the server has replayed, and their total.
 pub(super) fn replay_progress(server: &StagedServer, route: &RestoreRoute) -> (u64, u64) {
     let (tail, size, (first, last)) = (server.log_tail(), route.segment_bytes, route.segments);
     let names = tail.split("restored log file \"").skip(1);
@@ -276,7 +284,7 @@ pub(super) fn replay_progress(server: &StagedServer, route: &RestoreRoute) -> (u
 async fn poll_dir_size(dir: &Path) -> u64 {
     let (dir, begun) = (dir.to_owned(), Instant::now());
     let bytes = regent_tasks::spawn_blocking(move || paths::bytes_below(&dir)).await;
-    // A directory with a million files is looked at less often.
+    // Poll less often when measuring is slow, as in a directory with a million files.
     tokio::time::sleep(PROGRESS_INTERVAL.max(begun.elapsed() * 10)).await;
     bytes.unwrap_or(0)
 }
@@ -296,7 +304,7 @@ fn explain_unreached_target(error: StageError, to: Option<WallMs>) -> StageError
     }
 }
 
-/// A failure that the backup may have caused, with the next backup to try.
+/// Adds advice on which backup to try next to an error that the backup may have caused.
 pub(super) fn with_backup_advice(error: &StageError, route: &RestoreRoute) -> StageError {
     StageError::Refused(vec![error.with_causes(), route.advice()])
 }

@@ -1,5 +1,5 @@
-//! What a restore or an upgrade does not carry over, beside rows: logical slots, unlogged rows and prepared
-//! transactions. The agent's own role can see them, so a plan names them without a superuser.
+//! Lists what a restore or upgrade does not carry over: logical slots, the rows of unlogged tables,
+//! and prepared transactions. The agent's own role can see them, so no superuser is needed.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::names::AGENT_ROLE;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A plan names so many objects of a kind.
+/// Maximum number of objects of one kind that a plan lists.
 const MAX_LISTED: usize = 10;
 const LOGICAL_SLOTS_SQL: &str = "SELECT slot_name::text AS name FROM pg_replication_slots
   WHERE slot_type = 'logical' AND NOT temporary AND slot_name NOT LIKE 'regent\\_upgrade\\_%' ORDER BY 1";
@@ -31,7 +31,7 @@ async fn query_names(link: &SqlSession, sql: &str) -> Result<Vec<String>, SqlErr
     rows.iter().map(|row| get(row, "name")).collect()
 }
 
-/// One sentence for each of the first names, and one for the rest.
+/// Returns one sentence for each of the first `MAX_LISTED` names, and one that counts the rest.
 fn describe_objects(names: &[String], kind: &str, rest: &str) -> Vec<String> {
     let mut all: Vec<_> =
         names.iter().take(MAX_LISTED).map(|name| format!("the {kind} {name} {rest}")).collect();
@@ -45,12 +45,13 @@ impl Postgres {
         query_names(&*self.monitor(Instant::now() + QUERY_TIMEOUT).await?, sql).await
     }
 
-    /// The logical slots of subscribers, each followed by `rest`. No copy has them.
+    /// Returns a sentence ending in `rest` for each subscriber's logical slot. A staged copy has
+    /// none of these slots.
     pub(super) async fn logical_slot_notes(&self, rest: &str) -> Result<Vec<String>, SqlError> {
         Ok(describe_objects(&self.list_names(LOGICAL_SLOTS_SQL).await?, "logical slot", rest))
     }
 
-    /// The prepared transactions that are older than `age`, each followed by `rest`.
+    /// Returns a sentence ending in `rest` for each prepared transaction older than `age`.
     pub(super) async fn prepared_transaction_notes(
         &self,
         age: Duration,
@@ -64,7 +65,8 @@ impl Postgres {
         Ok(describe_objects(&self.list_names(&sql).await?, "prepared transaction", rest))
     }
 
-    /// The unlogged tables. A database that the agent may not enter is named instead.
+    /// Returns a sentence for each unlogged table, and for each database that the agent cannot
+    /// connect to.
     pub(super) async fn unlogged_table_notes(&self) -> Result<Vec<String>, SqlError> {
         let sql = "SELECT datname::text AS name FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
         let (mut tables, mut closed) = (Vec::new(), Vec::new());
@@ -97,7 +99,8 @@ impl Postgres {
     }
 }
 
-/// The transactions that were prepared at the moment of a restored copy. They hold their locks again.
+/// Returns a sentence for each transaction that was prepared at the restore's target. These are
+/// open again and hold their locks.
 pub(super) async fn restored_prepared_notes(copy: &Psql) -> Result<Vec<String>, StageError> {
     let sql = "SELECT format('%L of database %I', gid, database) FROM pg_prepared_xacts ORDER BY prepared";
     let names: Vec<_> = copy.run("postgres", sql).await?.lines().map(str::to_owned).collect();

@@ -1,4 +1,5 @@
-//! The builder's steps of a restore.
+//! Builds the staged copy for a point-in-time restore, from the backup archive or from a delayed
+//! standby, and lists the commits that the restore discards.
 
 use std::time::Duration;
 
@@ -21,18 +22,20 @@ use crate::postgres::archive::owner;
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::wal::pg_wal;
 
-/// `DROP DATABASE` marks the database and removes its files before it commits. `xmax` is that transaction.
+/// Selects the databases that `DROP_TABLES_SQL DATABASE` has marked invalid, with that
+/// transaction's ID (`xmax`). The statement removes the files before it commits.
 const INVALID_DATABASES_SQL: &str = "SELECT xmax, datname FROM pg_database WHERE datconnlimit = -2";
 
 /// A copy that has replayed to its target.
 struct ReplayedCopy {
     copy: StagedCopy,
     server: StagedServer,
-    /// Where its replay has begun and ended.
+    /// LSN at which the replay began. It ended at `fork`.
     redo: Lsn,
     fork: Lsn,
     newest_commit: NewestCommit,
-    /// From where on the instance's own commits are given up; `None`: its data is of another system.
+    /// LSN from which the instance's own commits are discarded. `None` if its data has a different
+    /// system identifier.
     lost_from: Option<Lsn>,
     warnings: Vec<String>,
     archive_timeout: Option<Duration>,
@@ -91,7 +94,8 @@ impl Staging {
             }
         });
         self.install_regent_roles(&server).await?;
-        // The service's archive stays its own, whichever system the restored data is of.
+        // Record that the archive still belongs to this service, whatever the system identifier of
+        // the restored data.
         let known = self.live.archived_systems().await.unwrap_or_default();
         if let Some(own) = options.archive.as_ref().filter(|_| !known.is_empty()) {
             server.psql.run("postgres", &owner::record_systems_sql(&own.service, &known)).await?;
@@ -135,7 +139,8 @@ impl Staging {
         if let Some(source) = delayed {
             let copy = self.new_copy(order, self.live.programs().version)?;
             copy.clone_from(source, progress).await?;
-            // The standby may have moved on since the plan. Its state now is not earlier than the clone's.
+            // Query the standby again, because it may have advanced since the plan. Its current
+            // state is at least as recent as the clone's.
             let start = NewestCommit::of_standby(options, source).await?;
             let wal = copy.options.state_dir.join("wal");
             let own = options.data_dir.join("pg_wal");
@@ -143,8 +148,8 @@ impl Staging {
                 &options.data_dir,
                 copy.fetch_standby_wal(source, &wal).await?,
             )?;
-            // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
-            // here.
+            // A standby that has not streamed since a failover lacks the newest WAL, which its slot
+            // retains on this instance.
             let command = format!(
                 "{} || {}",
                 recover::restore_command_for_dir(&own),
@@ -176,8 +181,8 @@ impl Staging {
         let (RecoveredCopy { server, redo, fork, newest_commit }, shortfall) =
             copy.recover_archived(wal, (target, order.timeline), reach, progress).await?;
         warnings.extend(shortfall);
-        // On another history, all that the instance has beyond the common part is given up. The replay may
-        // have stopped before the two lines part.
+        // If the restore follows another history, everything after the common part is discarded.
+        // The replay may have stopped before the histories diverge.
         let lost_from =
             own.map(|own| route.line.last_common_lsn(fork, &own).unwrap_or(fork).min(fork));
         Ok(ReplayedCopy {
@@ -192,7 +197,8 @@ impl Staging {
         })
     }
 
-    /// The failure of a standby's clone. A wrong page checksum in a restored copy comes from its backup.
+    /// Adds advice to a failed clone of the restored copy if it reports a bad page checksum, since
+    /// that damage comes from the backup.
     pub(super) async fn explain_clone_failure(
         &self,
         order: &CutoverOrder,
@@ -211,8 +217,9 @@ impl Staging {
     }
 }
 
-/// The first record of a `DROP DATABASE` that the replay has stopped within, and that database. A drop that
-/// was interrupted long before the moment has no record in the copy's WAL, and its database stays invalid.
+/// Returns the first WAL record and the database of a `DROP_TABLES_SQL DATABASE` that was in
+/// progress at the target. A drop that was interrupted long before has no record in the copy's WAL,
+/// and its database stays invalid.
 async fn find_unfinished_drop(done: &ReplayedCopy) -> Result<Option<(Lsn, String)>, StageError> {
     let mut all = Vec::new();
     for line in done.server.psql.run("postgres", INVALID_DATABASES_SQL).await?.lines() {

@@ -1,7 +1,8 @@
-//! The restore of a drill: the newest state of an archive is restored, checked by SQL, and removed.
+//! Runs a restore drill: restores the newest state in a backup archive, checks it with SQL queries,
+//! and deletes it.
 //!
-//! The copy has no network, because a restored database sends the mails and calls the servers of the real
-//! one.
+//! The restored copy has no network access. Otherwise it could send the same emails and call the
+//! same servers as the production database.
 
 use std::path::PathBuf;
 
@@ -18,33 +19,34 @@ use crate::postgres::basebackup::{self, layout};
 use crate::postgres::options::{Archive, PostgresOptions};
 use crate::postgres::pgdata::durable;
 
-/// How to restore and what to check.
+/// Describes what a restore drill restores and checks.
 #[derive(Clone, Debug)]
 pub struct RestoreDrillSpec {
-    /// The archive.
+    /// The backup archive to restore from.
     pub archive: Archive,
-    /// The directory below which the copy is made.
+    /// Parent directory of the temporary copy.
     pub dir: PathBuf,
-    /// Where PostgreSQL's programs are, if not in the usual places.
+    /// Directory of the PostgreSQL binaries. `None` searches the usual locations.
     pub bin_dir: Option<PathBuf>,
-    /// The user of the server, if this process is root.
+    /// Operating system user that runs the server if this process is root.
     pub run_as: Option<String>,
-    /// A database and a query each. The query must answer true.
+    /// Pairs of a database name and a query that must return true in that database.
     pub checks: Vec<(String, String)>,
 }
 
-/// What a drill has restored.
+/// The result of a successful restore drill.
 #[derive(Clone, Debug)]
 pub struct RestoreDrillResult {
-    /// The backup.
+    /// ID of the backup that was restored.
     pub backup: String,
-    /// When its newest commit was made, or the end of the backup if the replay has found no commit.
+    /// Time of the newest restored commit, or the end of the backup if WAL replay found no commit.
     pub newest_commit_time: WallMs,
-    /// Damaged backups, warnings of the backup program, and what the kernel of this host could not enforce.
+    /// Warnings about damaged backups, from the backup tool, and about isolation that the kernel
+    /// could not enforce. `None` if there are none.
     pub caveat: Option<String>,
 }
 
-/// The directory of one drill. It is removed however the drill ends.
+/// Guard that deletes a drill's temporary directory, however the drill ends.
 struct ScratchDirGuard(PostgresOptions);
 
 impl Drop for ScratchDirGuard {
@@ -62,13 +64,13 @@ impl Drop for ScratchDirGuard {
 }
 
 impl RestoreDrillSpec {
-    /// Begins the line of progress for each query of a recipe.
+    /// Prefix of the progress message that is reported for each check query.
     pub const CHECK_PROGRESS_PREFIX: &str = "checks";
 
-    /// Runs it.
+    /// Restores the archive into a temporary directory and runs the check queries.
     ///
     /// # Errors
-    /// When the restore fails, or a check does not answer true.
+    /// Fails if the restore fails or a check does not return true.
     pub async fn run(
         &self,
         progress: ProgressCallback<'_>,
@@ -96,7 +98,7 @@ impl RestoreDrillSpec {
         let (RecoveredCopy { server, newest_commit, .. }, _) = copy
             .recover_archived(wal, (ReplayTarget::default(), 0), NetworkAccess::Nothing, progress)
             .await?;
-        // A real restore enters each database, so a drill must not pass without that.
+        // A real restore connects to every database, so the drill must fail if that is impossible.
         for (_, database) in server.psql.databases().await? {
             let entered = server.psql.run(&database, "").await;
             entered
@@ -128,14 +130,16 @@ impl RestoreDrillSpec {
     }
 }
 
-/// A refusal may advise options of `database restore`, which a drill lacks.
+/// Adds an explanation to an error that suggests options of `database restore`, because a drill has
+/// no such options.
 fn add_drill_advice(error: StageError) -> StageError {
     const DRILL_ADVICE: &str = "a drill cannot choose a timeline or a backup. After an upgrade, \
         install both PostgreSQL versions on the drill's host, or take a new \
         backup";
     match error {
         StageError::Refused(mut why) if why.iter().any(|line| line.contains(" --")) => {
-            // The record of a drill keeps only the beginning.
+            // Insert the advice near the front, because the stored drill record keeps only the
+            // beginning of the error.
             why.insert(1, DRILL_ADVICE.to_owned());
             StageError::Refused(why)
         }

@@ -1,9 +1,11 @@
-//! The sandbox of each server that runs on a copy (R6).
+//! Sandboxes every PostgreSQL server that runs on a staged copy, to enforce the staged copy
+//! isolation rule (R6).
 //!
-//! The WAL and the catalogue of a copy name paths and servers of the real service, and no check beforehand
-//! can know all of them. So the kernel enforces the limits: Landlock for files and TCP ports, and a network
-//! namespace where a step needs no network. Where the kernel lacks these, [`lock`] still keeps the replay of
-//! a tablespace inside, and [`Kernel::caveat`] tells the operator.
+//! The WAL and the catalogs of a copy refer to paths and servers of the live service, and no
+//! advance check can find them all. The kernel therefore enforces the limits: Landlock restricts
+//! files and TCP ports, and a network namespace isolates steps that need no network. On a kernel
+//! without these features, `confine_directory` still stops tablespace replay from writing outside
+//! the copy, and `KernelSupport::isolation_warning` warns the operator.
 
 use std::ffi::OsString;
 use std::io;
@@ -24,39 +26,41 @@ use crate::error::DiskError;
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
 
-/// The network that a step needs. Each server also has its own socket.
+/// The network access that a sandboxed server needs, in addition to its own Unix socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NetworkAccess {
-    /// None.
+    /// No network access.
     Nothing,
-    /// It streams from a server at this port.
+    /// The server streams WAL from an upstream server on this port.
     Upstream(u16),
-    /// Other instances copy it at this port.
+    /// The server listens on this port so that other instances can clone it.
     Port(u16),
-    /// It streams from the first port, and other copies stream from it at the second one.
+    /// The server streams WAL from the first port, and listens on the second so that other copies
+    /// can stream from it.
     Between(u16, u16),
 }
 
-/// What this host's kernel can enforce.
+/// The sandboxing features that this host's kernel supports.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KernelSupport {
     limits_files: bool,
     limits_ports: bool,
     has_namespaces: bool,
-    /// `setpriv` is of util-linux 2.33 or later.
+    /// True if `setpriv` supports `--pdeathsig`, which requires util-linux 2.33 or later.
     has_death_signal: bool,
 }
 
 const PARENT_DEATH_SIGNAL_FLAG: &str = "--pdeathsig=QUIT";
 
-/// The limits of one program and its children.
+/// The file and network restrictions for one program and its child processes.
 pub(super) struct Sandbox {
     pub kernel: KernelSupport,
     pub writable: Vec<PathBuf>,
     pub network_access: NetworkAccess,
 }
 
-/// Keeps the thread that has started a program. The program gets `SIGQUIT` when that thread ends.
+/// Keeps alive the thread that spawned a program. When this guard is dropped, the thread ends and
+/// the program receives `SIGQUIT`.
 pub(super) struct ParentThreadGuard {
     _alive: mpsc::Sender<()>,
 }
@@ -79,7 +83,8 @@ impl KernelSupport {
                 probe.status().is_ok_and(|status| status.success())
             };
             KernelSupport {
-                // The first version of Landlock forbids each rename between two directories.
+                // Landlock ABI 2 is required, because ABI 1 forbids every rename between two
+                // directories.
                 limits_files: strict().handle_access(AccessFs::from_write(ABI::V2)).is_ok(),
                 limits_ports: strict().handle_access(AccessNet::from_all(ABI::V4)).is_ok(),
                 has_namespaces: works(unshare_command()),
@@ -89,7 +94,8 @@ impl KernelSupport {
         *DETECTED
     }
 
-    /// What settings and checks of paths must do alone on this host.
+    /// Returns a notice that lists the restrictions this kernel cannot enforce, or `None` if it
+    /// enforces them all.
     pub fn isolation_warning(self) -> Option<String> {
         let lacks = [
             (!self.limits_files)
@@ -111,11 +117,11 @@ impl KernelSupport {
 }
 
 impl Sandbox {
-    /// The command for a program of PostgreSQL, as the owner of the data.
+    /// Builds the command that runs a PostgreSQL program as the owner of the data directory.
     pub fn command(&self, programs: &Programs, program: &str) -> Command {
         let is_alone = self.network_access == NetworkAccess::Nothing && self.kernel.has_namespaces;
         let mut words = if is_alone { unshare_command() } else { Vec::new() };
-        // The agent's unit may give it capabilities for its hooks.
+        // Drop capabilities, because the agent's systemd unit may grant some for the agent's hooks.
         words.extend(["setpriv", "--inh-caps=-all", "--ambient-caps=-all"].map(OsString::from));
         words.extend(self.kernel.has_death_signal.then(|| PARENT_DEATH_SIGNAL_FLAG.into()));
         if let Some((uid, gid)) = programs.owner {
@@ -124,14 +130,16 @@ impl Sandbox {
         }
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).arg(programs.path(program)).env_clear().env("LC_ALL", "C");
-        // A copy gets no credentials of the site.
+        // Pass only the search paths, so that the copy gets no credentials from the configured
+        // environment.
         let is_needed = |name: &OsString| name == "PATH" || name == "LD_LIBRARY_PATH";
         command.envs(programs.environment.all().filter(|(name, _)| is_needed(name)));
         command.current_dir("/").stdin(Stdio::null());
         command
     }
 
-    /// Starts the command. Landlock restricts a thread for good, so each start has a thread of its own.
+    /// Spawns the command inside the sandbox. Each spawn uses a new thread, because Landlock
+    /// restricts a thread permanently.
     pub async fn spawn(self, mut command: Command) -> io::Result<(Child, ParentThreadGuard)> {
         let (runtime, (sender, receiver)) =
             (tokio::runtime::Handle::current(), tokio::sync::oneshot::channel());
@@ -151,9 +159,10 @@ impl Sandbox {
             return Ok(());
         }
         let all = AccessFs::from_write(ABI::V3);
-        // The replay of a tablespace makes a link. It fails there, and not at the first row.
+        // Replaying `CREATE TABLESPACE` creates a symbolic link. Forbidding links makes replay fail
+        // there, instead of at the first row written.
         let own = all & !(AccessFs::MakeSym | AccessFs::MakeChar | AccessFs::MakeBlock);
-        // `unshare` writes its map of users to `/proc`.
+        // `unshare_command` must write its user ID map to `/proc`.
         let files =
             path_beneath_rules(["/dev/null", "/proc"], AccessFs::WriteFile | AccessFs::Truncate);
         let connect = |port| NetPort::new(port, AccessNet::ConnectTcp);
@@ -175,8 +184,8 @@ impl Sandbox {
     }
 }
 
-/// Checks that no link of a copy leads its server outside, and keeps the server from making one. Returns the
-/// directories of the copy.
+/// Checks that no symbolic link leads out of the staged copy, and makes `pg_tblspc` read-only so
+/// that the server cannot create one there. Returns the directories that the server may write to.
 pub(super) fn confine_directory(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
     let map = durable::read(&dir.join("tablespace_map"))?.unwrap_or_default();
     if !map.trim().is_empty() || !durable::list_dir(&dir.join("pg_tblspc"))?.is_empty() {
@@ -216,7 +225,7 @@ pub(super) fn confine_directory(dir: &Path) -> Result<Vec<PathBuf>, StageError> 
     Ok([dir.to_owned()].into_iter().chain(wal(dir)).collect())
 }
 
-/// Allows tablespaces again, before a copy becomes the data.
+/// Makes `pg_tblspc` writable again, before the staged copy becomes the instance's data directory.
 pub(super) fn allow_tablespaces(dir: &Path) -> Result<(), DiskError> {
     let Ok(meta) = std::fs::metadata(dir) else { return Ok(()) };
     set_tablespace_mode(dir, meta.permissions().mode() & 0o750)

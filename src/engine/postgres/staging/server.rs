@@ -1,8 +1,10 @@
-//! A server on a staged copy, and `psql` as its superuser.
+//! Runs a PostgreSQL server on a staged copy of the data, and queries it through `psql` as the
+//! superuser.
 //!
-//! The server runs beside the instance's own and not under its fencer. So it must never admit a client: the
-//! superuser comes through a socket in a private directory, and the network admits only Regent's roles. It
-//! starts no worker of the application, and runs in a [`Sandbox`].
+//! This server runs next to the instance's own server and is not supervised by the fencer, so it
+//! must never accept application clients. The superuser connects through a socket in a private
+//! directory, and only Regent's database roles may connect over the network. The server starts none
+//! of the application's workers and runs in a `Sandbox`.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -29,19 +31,21 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::{MAX_OUTPUT, Programs};
 
-/// `ANALYZE` of a large database takes hours; beyond this a statement hangs.
+/// Time after which a statement is considered hung. It is long because `ANALYZE` of a large
+/// database takes hours.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// A login and a question without work.
+/// Time limit for a login followed by a trivial query.
 const QUICK_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks at a server.
+/// Initial interval between two polls of a staged server.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// So much of the end of its log is read.
+/// Number of bytes to read from the end of the server log.
 const TAIL_BYTES: u64 = 16 << 10;
 
-/// Settings on the command line, which end with the server.
+/// PostgreSQL settings that are passed on the command line, and so apply only to one run of the
+/// server.
 pub(super) type CommandLineSettings = BTreeMap<&'static str, String>;
 
-/// The way to a server as its superuser.
+/// Connection parameters for running `psql` against a server as its superuser.
 #[derive(Clone, Debug)]
 pub(super) struct Psql {
     pub programs: Programs,
@@ -50,10 +54,12 @@ pub(super) struct Psql {
     pub user: String,
 }
 
-/// A directory for a socket and for access rules. It is below `/tmp`, because a socket's path must be short.
+/// A temporary directory for a server's Unix socket and `pg_hba` rules. It is under `/tmp` because
+/// a socket path must be short.
 pub(super) struct RuntimeDir(pub PathBuf);
 
-/// A running server. It is ended when this is dropped, and when the agent dies.
+/// A running server on a staged copy. The server is shut down when this value is dropped or the
+/// agent dies.
 pub(super) struct StagedServer {
     child: Child,
     data_dir: PathBuf,
@@ -64,8 +70,8 @@ pub(super) struct StagedServer {
 }
 
 impl Psql {
-    /// The first superuser that may log in. It can have any name, so a known role asks for it, without the
-    /// settings that only a superuser may send.
+    /// Returns the name of the first superuser that may log in. That name can be anything, so the
+    /// lookup logs in as a known role and omits the settings that only a superuser may send.
     async fn find_superuser(&self) -> Result<String, String> {
         let sql = "SELECT rolname FROM pg_catalog.pg_roles WHERE rolsuper AND rolcanlogin
             ORDER BY oid LIMIT 1";
@@ -99,7 +105,8 @@ impl Psql {
         Err(format!("cannot log in: {}", errors.join("; ")))
     }
 
-    /// No commit waits for a standby, and no ordinary event trigger of the application fires.
+    /// Returns the arguments and environment for `psql`. They keep commits from waiting for a
+    /// standby, and keep the application's ordinary event triggers from firing.
     fn args_and_env(&self, database: &str) -> (Vec<OsString>, [(&'static str, OsString); 4]) {
         let port = self.port.to_string();
         let args = ["-XqAtw", "-v", "ON_ERROR_STOP=1", "-p", &port, "-U", &self.user, "-h"];
@@ -121,7 +128,7 @@ impl Psql {
         (args, env.map(|(key, value)| (key, value.into())))
     }
 
-    /// Passes each line that a query prints to `line`. The answer may be of any length.
+    /// Runs a query and passes each output line to `line`. The output may be of any length.
     pub async fn for_each_line(
         &self,
         database: &str,
@@ -154,9 +161,9 @@ impl Psql {
         Ok(ended.stdout.trim_end_matches('\n').to_owned())
     }
 
-    /// The databases that take connections, with their numbers. An unfinished `DROP DATABASE` leaves the
-    /// limit
-    /// -2.
+    /// Returns the OID and name of each database that accepts connections. Databases with
+    /// connection limit -2, which an unfinished `DROP_TABLES_SQL DATABASE` leaves behind, are
+    /// skipped.
     pub async fn databases(&self) -> Result<Vec<(u32, String)>, StageError> {
         let sql = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER \
           BY oid";
@@ -167,7 +174,7 @@ impl Psql {
         Ok(self.run("postgres", sql).await?.lines().filter_map(one).collect())
     }
 
-    /// The lines that a script prints in each database, with the name of the database.
+    /// Runs a script in every database, and returns each output line paired with the database name.
     pub async fn run_in_each_database(
         &self,
         sql: &str,
@@ -196,7 +203,8 @@ impl RuntimeDir {
         self.0.join("hba")
     }
 
-    /// What each server on a staged copy needs. It takes little of the memory of the instance's own server.
+    /// Returns the settings common to all staged servers. They keep memory use low, because the
+    /// instance's own server runs on the same host.
     pub fn settings(&self, dir: &Path, version: u32) -> CommandLineSettings {
         let mut all = CommandLineSettings::from(
             [
@@ -221,7 +229,8 @@ impl RuntimeDir {
         all.extend((version >= 15).then(|| ("archive_library", String::new())));
         all.extend((version >= 17).then(|| ("event_triggers", "off".to_owned())));
         all.extend((version < 15).then(|| ("stats_temp_directory", "pg_stat_tmp".to_owned())));
-        // The host's files may name the instance's own directory.
+        // Override these paths, because the host's configuration files may point to the instance's
+        // own data directory.
         all.insert("data_directory", dir.display().to_string());
         all.insert("external_pid_file", self.0.join("pid").display().to_string());
         all.insert("hba_file", self.hba_path().display().to_string());
@@ -236,7 +245,8 @@ impl Drop for RuntimeDir {
 }
 
 impl StagedServer {
-    /// Starts a server on the data directory of `options`. It may not answer yet.
+    /// Starts a server on the data directory in `options`, without waiting until it accepts
+    /// connections.
     pub async fn start(
         options: &PostgresOptions,
         programs: &Programs,
@@ -260,7 +270,8 @@ impl StagedServer {
             ("unix_socket_directories", home.0.display().to_string()),
             ("shared_preload_libraries", String::new()),
         ]);
-        // The certificate of a backup may be on another host.
+        // Disable TLS unless the server listens on the network, because a backup's certificate may
+        // exist only on another host.
         all.extend(
             (!matches!(network_access, NetworkAccess::Port(_) | NetworkAccess::Between(..)))
                 .then(|| ("ssl", "off".to_owned())),
@@ -292,12 +303,12 @@ impl StagedServer {
         })
     }
 
-    /// The end of its log.
+    /// Returns the end of the server log.
     pub fn log_tail(&self) -> String {
         self.log_tail_with_offset().1
     }
 
-    /// The same, with its offset in the file.
+    /// Returns the file offset and the text of the end of the server log.
     fn log_tail_with_offset(&self) -> (u64, String) {
         let (mut offset, mut bytes) = (0, Vec::new());
         let _ = std::fs::File::open(&self.log).and_then(|mut file| {
@@ -308,7 +319,7 @@ impl StagedServer {
         (offset, String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// The last errors in its log.
+    /// Returns the last three errors in the server log, followed by the log's path.
     pub fn recent_errors(&self) -> String {
         let tail = self.log_tail();
         let lines: Vec<_> = tail.lines().filter(is_error).collect();
@@ -319,12 +330,13 @@ impl StagedServer {
         )
     }
 
-    /// Whether the server has shut down by itself, as at the target of its recovery.
+    /// True if the server has exited successfully by itself, for example on reaching its recovery
+    /// target.
     pub fn has_shut_down(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(status)) if status.success())
     }
 
-    /// Fails if the server has ended.
+    /// Returns an error if the server process has exited.
     pub fn ensure_running(&mut self) -> Result<(), StageError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
@@ -339,7 +351,8 @@ impl StagedServer {
         }
     }
 
-    /// One look at the server: whether it takes sessions, and `condition` is true in SQL.
+    /// Polls the server once, and reports whether it accepts connections and the SQL expression
+    /// `condition` is true.
     pub async fn poll_status(&mut self, condition: &str) -> Result<StagedServerStatus, StageError> {
         self.ensure_running()?;
         let answer = match pg_control::has_ready_status(&self.data_dir)? {
@@ -364,7 +377,7 @@ impl StagedServer {
         })
     }
 
-    /// The value of `condition`, and the position of the replay.
+    /// Queries the value of the SQL expression `condition` and the last replayed LSN.
     async fn query_condition(&mut self, condition: &str) -> Result<String, String> {
         if self.psql.user.is_empty() {
             self.psql.user = self.psql.find_superuser().await?;
@@ -375,7 +388,7 @@ impl StagedServer {
         answer.map_err(|_| "the server does not respond".to_owned())?.map_err(|it| it.with_causes())
     }
 
-    /// Stops it in order.
+    /// Stops the server with a fast shutdown, and fails unless it exits cleanly.
     pub async fn stop(mut self) -> Result<(), StageError> {
         self.ensure_running()?;
         self.signal(Signal::SIGINT);
@@ -401,14 +414,15 @@ impl Drop for StagedServer {
     }
 }
 
-/// Whether a line of the log is an error, and none of the agent's own tries to log in.
+/// True if the log line is an error that was not caused by the agent's own login attempts.
 fn is_error(line: &&str) -> bool {
     let own = ["the database system is", "SCRAM-", "role \"postgres\" "];
     ["FATAL:", "PANIC:", "ERROR:", "unrecognized"].iter().any(|word| line.contains(word))
         && !own.iter().any(|words| line.contains(words))
 }
 
-/// The settings that a standby needs at least as high as its primary, with their names in the control file.
+/// Settings that must be at least as high on a standby as on its primary, each paired with its name
+/// in the control file.
 pub(super) const STANDBY_MINIMUM_SETTINGS: [(&str, &str); 5] = [
     ("max_connections", "max_connections"),
     ("max_worker_processes", "max_worker_processes"),

@@ -1,9 +1,9 @@
-//! Where a staged copy lies, and the programs that run on it.
+//! Defines the location of a staged copy and the PostgreSQL programs that run on it.
 
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 
-/// A cluster beside the data directory, with the programs of its version.
+/// A staged cluster next to the data directory, with the PostgreSQL programs of its version.
 pub(crate) struct StagedCopy {
     pub(crate) options: PostgresOptions,
     pub(crate) programs: Programs,

@@ -1,7 +1,9 @@
-//! The service's own subscriptions in a cutover. No copy runs them (R6).
+//! Preserves the service's own logical replication subscriptions across an upgrade or a restore.
+//! Staged copies never run these subscriptions, under the staged copy isolation rule (R6).
 //!
-//! From a version before 17, `pg_upgrade` keeps neither the tables of a subscription nor its position. A
-//! worker would then confirm each change to the publisher, and drop it. So both are carried over here.
+//! When upgrading from a version before 17, `pg_upgrade` keeps neither a subscription's table list
+//! nor its position. The apply worker would then confirm each change to the publisher and discard
+//! it, so this module carries both over.
 
 use super::server::Psql;
 use crate::capability::StageError;
@@ -11,16 +13,16 @@ const FIRST_VERSION_KEEPING_SUBSCRIPTIONS: u32 = 17;
 const FROM_LOCAL_SUBSCRIPTIONS: &str =
     "FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid AND datname = current_database()";
 
-/// What becomes of a subscription when the service returns to earlier data.
+/// Warning shown for each subscription when a service is restored to an earlier point in time.
 pub(super) const MISSED_CHANGES_WARNING: &str =
     "will be missing the changes that it received after the restored point: copy its tables again";
 
-/// What an upgrade must repeat in the new cluster.
+/// Subscription state that must be recreated in the new cluster after `pg_upgrade`.
 #[derive(Default)]
 pub(super) struct SavedSubscriptions {
-    /// A database and a script each.
+    /// Pairs of a database name and the SQL script to run in that database.
     scripts: Vec<(String, String)>,
-    /// What the operator has to do afterwards.
+    /// Instructions for the operator to follow after the upgrade.
     pub notes: Vec<String>,
 }
 
@@ -29,7 +31,8 @@ async fn has_subscriptions(server: &Psql) -> Result<bool, StageError> {
     Ok(server.run("postgres", sql).await? != "0")
 }
 
-/// Fails while a table is in its first copy, whose progress no upgrade can keep.
+/// Fails if a subscription is still doing the initial copy of a table, because an upgrade cannot
+/// preserve that progress.
 async fn ensure_tables_synced(server: &Psql) -> Result<(), StageError> {
     let sql = format!(
         "SELECT format('subscription %I still copies %s', subname, srrelid::regclass) {FROM_LOCAL_SUBSCRIPTIONS}
@@ -80,7 +83,8 @@ pub(super) async fn read(old: &Psql) -> Result<SavedSubscriptions, StageError> {
 }
 
 impl SavedSubscriptions {
-    /// Gives the subscriptions of the upgraded cluster their tables and positions.
+    /// Restores the table lists and replication positions of the subscriptions in the upgraded
+    /// cluster.
     pub async fn write(&self, new: &Psql) -> Result<(), StageError> {
         for (database, script) in &self.scripts {
             new.run(database, &format!("\\o /dev/null\n{script}")).await?;
@@ -89,8 +93,9 @@ impl SavedSubscriptions {
     }
 }
 
-/// Notes for a restored copy. The copy of another service must not take that service's slots, so its
-/// subscriptions are disabled.
+/// Returns a note for the operator about each enabled subscription in a restored copy. If the copy
+/// comes from another service, also disables the subscriptions so that they do not consume that
+/// service's replication slots.
 pub(super) async fn handle_restored_copy(
     copy: &Psql,
     is_own: bool,

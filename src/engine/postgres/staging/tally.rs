@@ -1,7 +1,8 @@
-//! The transactions that committed after a position of the WAL, and the tables that they changed.
+//! Uses `pg_waldump` to count the transactions that committed after a given LSN, and the rows that
+//! they changed in each table.
 //!
-//! A restore lists them as its loss. A logical upgrade proves with them that nothing was written after its
-//! last mark. `pg_waldump` reads the records; values of rows are not in the list.
+//! A restore reports these transactions as the data that it will lose. A logical upgrade uses them
+//! to prove that nothing was written after its final marker. The list never contains row values.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,14 +24,15 @@ use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// So much WAL is fetched from the archive at a time.
+/// Amount of WAL to fetch from the archive at a time.
 const CHUNK_BYTES: u64 = 1 << 30;
 const INITIAL_BACKTRACK_BYTES: u64 = 64 << 20;
 const WALDUMP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The most tables of a summary.
+/// Maximum number of tables listed in a summary.
 const MAX_TABLES: usize = 20;
 const CATALOG_LABEL: &str = "system catalogs";
-/// The files of tables. An empty name stands for Regent's own tables, for statistics, and for TOAST.
+/// Query that maps relation files to table names. It returns an empty name for tables to ignore:
+/// Regent's own, statistics and TOAST.
 const TABLE_NAMES_SQL: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current_database()),
     pg_relation_filenode(c.oid),
     CASE WHEN n.nspname IN ('regent', 'regent_upgrade', 'pg_toast')
@@ -40,39 +42,42 @@ const TABLE_NAMES_SQL: &str = "SELECT (SELECT oid FROM pg_database WHERE datname
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
   WHERE c.relkind IN ('r', 'm', 't', 'S') AND c.relpersistence = 'p'";
 
-/// Rows that were inserted, updated and deleted, by table.
+/// Numbers of inserted, updated and deleted rows, keyed by table name.
 type RowCountsByTable = BTreeMap<String, [u64; 3]>;
 
-/// What was committed so far.
+/// Running totals of the committed transactions found in the WAL.
 #[derive(Debug, Default)]
 pub(super) struct CommitTally {
-    /// Records from here on are still to be read.
+    /// LSN from which the WAL has not been read yet.
     next_lsn: Lsn,
-    /// Commits from here on count.
+    /// Only commits at or after this LSN are counted.
     count_from: Lsn,
-    /// This transaction and all later ones began within the records that were read.
+    /// First transaction ID known to have started within the WAL that was read. All later
+    /// transactions also did.
     first_complete_xid: Option<u32>,
-    /// A transaction that counts began earlier, so some of its rows are not counted.
+    /// True if a counted transaction started before the WAL that was read, so that some of its rows
+    /// may be missing.
     is_partial: bool,
     table_names: HashMap<(u32, u32), String>,
     databases: HashMap<u32, String>,
-    /// The open transactions that have made a file. Such a one replaces the files that it removes.
+    /// Open transactions that created a relation file. Files that they remove are reported as
+    /// replaced instead of dropped.
     file_creating_xids: HashSet<u32>,
-    /// The open transactions that drop a database.
+    /// Name of the database that each open transaction drops, keyed by transaction ID.
     pending_database_drops: HashMap<u32, String>,
-    /// The objects that were truncated or dropped, each with the time.
+    /// Descriptions of the objects that were truncated or dropped, each with its commit time.
     removed: Vec<String>,
     removed_count: usize,
     uncommitted_changes: HashMap<u32, RowCountsByTable>,
     tables: RowCountsByTable,
     commit_count: u64,
     first_and_last_commit_time: Option<(String, String)>,
-    /// One line for each transaction, until it is written to the list.
+    /// One line per transaction, buffered until it is appended to the list file.
     pending_lines: String,
     list_path: Option<PathBuf>,
-    /// The WAL was read up to the last checkpoint.
+    /// True if the WAL was read past the last checkpoint.
     is_complete: bool,
-    /// The last words of `pg_waldump`.
+    /// Reason why reading stopped, usually the last error line of `pg_waldump`.
     stop_reason: String,
 }
 
@@ -92,7 +97,7 @@ fn format_counts(table: &str, [inserted, updated, deleted]: [u64; 3]) -> String 
 }
 
 impl CommitTally {
-    /// With the names that the server at `psql` has.
+    /// Creates an empty tally, loading table and database names from the server behind `psql`.
     pub async fn new(psql: &Psql, list_path: Option<PathBuf>) -> Result<Self, StageError> {
         let one = |line: &str| {
             let mut parts = line.splitn(3, '|');
@@ -112,13 +117,14 @@ impl CommitTally {
         })
     }
 
-    /// Forgets what lies before `from`.
+    /// Makes reading and counting start at `from`, ignoring earlier WAL.
     pub fn begin_at(&mut self, from: Lsn) {
         (self.next_lsn, self.count_from) = (from, from);
     }
 
-    /// Reads the commits from `fork` on. Their rows can lie before it, as those of the `DELETE` at which a
-    /// restore stops. So the reading begins earlier, until it has all of them or has reached `floor`.
+    /// Counts the commits from `fork` onward. Their rows may have been written before `fork`, like
+    /// those of the `DELETE` at which a restore stops. Reading therefore restarts further back
+    /// until it covers all those rows or reaches `floor`.
     pub async fn read_after(
         &mut self,
         (floor, fork): (Lsn, Lsn),
@@ -128,7 +134,8 @@ impl CommitTally {
         let Some(live) = LiveCluster::read(options, programs).await? else { return Ok(()) };
         let mut back = INITIAL_BACKTRACK_BYTES;
         loop {
-            // A segment that was ended early has no record in its rest, and `pg_waldump` would find none.
+            // Start at a segment boundary, because `pg_waldump` finds no record in the unused rest
+            // of a segment that was switched early.
             let earlier = fork.0.saturating_sub(back);
             let next_lsn = Lsn(earlier - earlier % live.segment_bytes).max(floor);
             let (table_names, list_path) =
@@ -258,14 +265,15 @@ impl CommitTally {
             .into_iter()
     }
 
-    /// Reads on to the end of the instance's WAL. What the instance has removed comes from the archive.
+    /// Continues reading to the end of the instance's WAL. Segments that the instance has already
+    /// removed are fetched from the archive.
     pub async fn read(
         &mut self,
         options: &PostgresOptions,
         programs: &Programs,
     ) -> Result<(), StageError> {
         let Some(live) = LiveCluster::read(options, programs).await? else {
-            // What was read earlier says nothing about the commits since then.
+            // Mark the tally incomplete, because an earlier read says nothing about later commits.
             (self.is_complete, self.stop_reason) =
                 (false, "the control file cannot be read".to_owned());
             return Ok(());
@@ -285,7 +293,8 @@ impl CommitTally {
             let start = from.to_string();
             let args = ["-t", "1", "-s", &start, "-p"].map(OsStr::new);
             let args = [&args[..], &[dir.as_os_str()]].concat();
-            // It ends with an error at the end of the files too, so only the position tells a failure.
+            // `pg_waldump` also exits with an error at the normal end of WAL, so only the LSN
+            // reached reveals a failure.
             let take = |line: &str| _ = self.process_record(line);
             let ended = programs.run_lines("pg_waldump", &args, &[], WALDUMP_TIMEOUT, take).await?;
             self.stop_reason = ended.stderr.trim().lines().last().unwrap_or_default().to_owned();
@@ -315,19 +324,19 @@ impl CommitTally {
         })
     }
 
-    /// Why the WAL was not read to its end; `None`: it was.
+    /// Returns why the WAL could not be read to its end, or `None` if it was read completely.
     pub fn incomplete_reason(&self) -> Option<String> {
         (!self.is_complete).then(|| {
             format!("the WAL after {} cannot be read: {}", self.next_lsn, self.stop_reason)
         })
     }
 
-    /// The tables of applications that were changed.
+    /// Returns the names of the changed application tables.
     pub fn changed_tables(&self) -> Vec<&str> {
         self.tables.keys().map(String::as_str).filter(|name| *name != CATALOG_LABEL).collect()
     }
 
-    /// A summary for people; each line begins with `title`.
+    /// Returns a human-readable summary in which each line begins with `title`.
     pub fn summary(&self, title: &str) -> Vec<String> {
         let mut lines = vec![match &self.first_and_last_commit_time {
             Some((time, _)) if self.commit_count == 1 => format!("1 transaction, at {time}"),
@@ -357,8 +366,9 @@ impl CommitTally {
     }
 }
 
-/// The first record of a `DROP DATABASE` in the WAL that a restored copy has kept, between two positions. It
-/// marks the row of `pg_database` in place, and may do so before its transaction has a number.
+/// Finds the LSN of the first record of the `DROP_TABLES_SQL DATABASE` run by transaction `xid`, in
+/// a restored copy's WAL between `from` and `to`. That record updates the `pg_database` row in
+/// place, possibly before the transaction has an ID.
 pub(super) async fn find_drop_database_start(
     copy: &StagedCopy,
     xid: &str,
@@ -392,8 +402,8 @@ pub(super) async fn find_drop_database_start(
     Ok(first.filter(|first| *first < to))
 }
 
-/// Puts a segment into `dir` under the first timeline's name, so that one run of `pg_waldump` reads across
-/// forks. Returns whether the segment exists.
+/// Links or fetches a WAL segment into `dir` under its timeline 1 name, so that one `pg_waldump`
+/// run can read across timeline switches. Returns whether the segment exists.
 async fn stage_segment(
     options: &PostgresOptions,
     programs: &Programs,
@@ -404,8 +414,8 @@ async fn stage_segment(
     let name = live.timeline_history().segment_file_name(number, live.segment_bytes);
     let to = dir.join(TimelineHistory::parse(1, "").segment_file_name(number, live.segment_bytes));
     if live.files.contains(&name) {
-        // `pg_waldump` takes the size of a segment from any file of the directory, and fails on one that the
-        // server has only prepared.
+        // Skip preallocated segments. `pg_waldump` reads the segment size from an arbitrary file in
+        // the directory, and fails if that file is still empty.
         let (path, mut head) = (options.data_dir.join("pg_wal").join(name), [0; 8]);
         let read = std::fs::File::open(&path).and_then(|mut file| file.read_exact(&mut head));
         return read.is_ok() && head != [0; 8] && std::os::unix::fs::symlink(path, to).is_ok();

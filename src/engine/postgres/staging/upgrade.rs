@@ -1,4 +1,5 @@
-//! `pg_upgrade` on a staged copy. The instance's own data directory is never given to it.
+//! Runs `pg_upgrade` on a staged copy of the data. `pg_upgrade` never touches the instance's own
+//! data directory.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -21,15 +22,18 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, marker, pg_control, start};
 use crate::postgres::programs::Programs;
 
-/// A million tables take hours; beyond this it hangs.
+/// Time after which an upgrade program is considered hung. It is long because a million tables take
+/// hours.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// So many lines of the reports of a failed `pg_upgrade` reach the operator.
+/// Maximum number of lines from the reports of a failed `pg_upgrade` that are shown to the
+/// operator.
 const MAX_LINES: usize = 12;
 const LOCALE_OPTIONS_SQL: &str =
     "SELECT '--encoding=' || pg_encoding_to_char(encoding) || E'\\n--lc-collate=' || datcollate
   || E'\\n--lc-ctype=' || datctype FROM pg_database WHERE datname = 'template0'";
 
-/// Makes those of Regent's tables anew that have the number of a system object, with the site's grants.
+/// SQL that recreates those of Regent's tables whose OID is in the range reserved for system
+/// objects, keeping their privileges.
 pub(super) const REASSIGN_TABLE_OIDS_SQL: &str = "DO $$ DECLARE t record; g record; BEGIN
   FOR t IN SELECT relname, relacl FROM pg_class
       WHERE relnamespace = 'regent'::regnamespace AND relkind = 'r' AND oid < 16384 LOOP
@@ -43,8 +47,8 @@ pub(super) const REASSIGN_TABLE_OIDS_SQL: &str = "DO $$ DECLARE t record; g reco
 END $$";
 
 impl StagedCopy {
-    /// Stops the server of this copy, and upgrades the copy to the version of `new`. `packs`: the
-    /// standbys have prepared copies, and need a [`bundle`].
+    /// Stops this copy's server and upgrades the copy to the version of `new`. If `packs` is true,
+    /// also builds the `bundle` that standbys need to upgrade their own prepared copies.
     pub(super) async fn upgrade(
         self,
         server: StagedServer,
@@ -90,7 +94,7 @@ impl StagedCopy {
     }
 }
 
-/// Makes an empty cluster with this host's settings. `args` are those of `initdb`.
+/// Runs `initdb` with `args`, and applies this host's settings to the new cluster.
 pub(super) async fn init_new_cluster(
     options: &PostgresOptions,
     new: &Programs,
@@ -101,7 +105,8 @@ pub(super) async fn init_new_cluster(
     if !ended.ok {
         return Err(ended.failure("initdb").into());
     }
-    // Otherwise the new primary would archive nothing, and its disk would fill.
+    // Check the archive with the new version. Otherwise the new primary might archive nothing and
+    // fill its disk.
     if let Some(archive) = &options.archive {
         archive.check(options, new).await?;
     }
@@ -117,11 +122,12 @@ async fn run_pg_upgrade(
     user: &str,
 ) -> Result<(), StageError> {
     let home = RuntimeDir::new(new, "")?;
-    // Some extensions need their library at the start. Without workers the library runs no job.
+    // Some extensions need their library preloaded. Allowing no worker processes keeps those
+    // libraries from running jobs.
     let settings = |dir, programs: &Programs| {
         let mut all = home.settings(dir, programs.version);
         all.insert("max_worker_processes", "0".to_owned());
-        // A shell reads these words.
+        // Quote the values, because `pg_upgrade` passes these options through a shell.
         let word =
             |(key, value): (_, String)| format!("-c {key}='{}'", value.replace('\'', "'\\''"));
         all.into_iter().map(word).collect::<Vec<_>>().join(" ")
@@ -152,9 +158,10 @@ async fn run_pg_upgrade(
     command
         .arg("--link")
         .args(pairs.into_iter().flat_map(|(flag, value)| [OsStr::new(flag), value]));
-    // It writes its reports into the working directory.
+    // `pg_upgrade` writes its reports into its working directory.
     command.current_dir(&home.0).env("TZ", "UTC").process_group(0);
-    // The defaults of roles and databases apply to its sessions, in both versions.
+    // Override per-role and per-database defaults, which would apply to the sessions of
+    // `pg_upgrade` in both clusters.
     command.env("PGOPTIONS", link::session_options(old.version));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed =
@@ -191,7 +198,8 @@ async fn run_pg_upgrade(
     Err(StageError::Refused(why))
 }
 
-/// The object at which a log of `pg_restore` ends, with its database and the error.
+/// Describes the object, database and error at which a `pg_restore` log ends, or returns `None` if
+/// the log shows no such failure.
 fn describe_restore_failure(log: &str) -> Option<String> {
     let (before, error) = log.split_once("pg_restore: error: ")?;
     let last = |words: &str| {
@@ -206,8 +214,8 @@ fn describe_restore_failure(log: &str) -> Option<String> {
     ))
 }
 
-/// The check that `pg_upgrade` has failed, with its advice. Its last sentence names a file that is removed
-/// with the copy.
+/// Extracts the failed check and its advice from the output of `pg_upgrade`. The last sentence is
+/// dropped, because it refers to a file that is deleted with the copy.
 fn describe_failed_check(out: &str) -> Option<String> {
     let mut lines = out.lines().skip_while(|line| !line.ends_with("fatal"));
     let check = lines.next()?.trim_end_matches("fatal").trim();
@@ -217,10 +225,11 @@ fn describe_failed_check(out: &str) -> Option<String> {
     Some(format!("a pg_upgrade check failed: {check}. {advice}").trim_end().to_owned())
 }
 
-/// Gathers statistics, which `pg_upgrade` carries over only from version 18 on. `is_quick`: clients wait.
+/// Gathers planner statistics, which `pg_upgrade` carries over only from version 18 on. Set
+/// `is_quick` when clients are waiting.
 ///
-/// A table without statistics is no reason to give an upgrade up, so the failures are returned as notes. The
-/// usual cause is an index on a function that names another one without its schema.
+/// Missing statistics do not justify aborting an upgrade, so failures are returned as notes. The
+/// usual cause is an index on a function that calls another function without specifying its schema.
 pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, StageError> {
     let target = match is_quick {
         true if psql.programs.version >= 18 => return Ok(Vec::new()),
@@ -245,7 +254,8 @@ pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, 
     Ok(failed.map(|(database, it)| format!("in database {database}, {it}")).collect())
 }
 
-/// A note for each collation in use that the new programs have in another version.
+/// Returns a warning for each collation in use whose version differs under the new PostgreSQL
+/// binaries.
 pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, StageError> {
     let mut sql = "SELECT collname::text FROM pg_collation WHERE CASE WHEN oid IN
         (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)
@@ -264,15 +274,15 @@ pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, Stage
     Ok(psql.run_in_each_database(&sql).await?.into_iter().take(MAX_LINES).map(note).collect())
 }
 
-/// The extensions of all databases.
+/// Returns the names of the extensions installed in any database.
 pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
     let all = psql.run_in_each_database("SELECT extname FROM pg_extension").await?;
     let names: std::collections::BTreeSet<_> = all.into_iter().map(|(_, name)| name).collect();
     Ok(names.into_iter().collect())
 }
 
-/// A directory of these programs, by its option of `pg_config` and a file that it has. Some packages come
-/// without `pg_config`, so `near` has the usual places.
+/// Finds the installation directory that contains `file`, by running `pg_config` with `option`.
+/// Some packages lack `pg_config`, so `near` lists fallback paths relative to the binaries.
 pub(super) async fn find_install_dir(
     programs: &Programs,
     (option, file): (&str, &str),
@@ -284,7 +294,7 @@ pub(super) async fn find_install_dir(
     dirs.find(|dir| dir.join(file).exists())
 }
 
-/// One sentence for each extension that these programs lack.
+/// Returns an error message for each of `extensions` that this PostgreSQL installation lacks.
 pub(super) async fn missing_extensions(programs: &Programs, extensions: &[String]) -> Vec<String> {
     let version = programs.version;
     let near =

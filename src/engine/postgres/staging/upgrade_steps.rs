@@ -1,4 +1,5 @@
-//! The builder's steps of an upgrade. A rehearsal takes each of them that can fail.
+//! The steps of a major version upgrade on the instance that builds the upgraded copy. A rehearsal
+//! runs every step that can fail.
 
 use std::time::Duration;
 
@@ -18,15 +19,17 @@ use crate::capability::{ProgressCallback, StageError};
 use crate::postgres::compare::DataHashExtent;
 use crate::postgres::wal::{pg_wal, timeline_history};
 
-/// The longest time in which clients wait for the last changes to reach an upgraded copy.
+/// Maximum time that clients wait for the last changes to reach the upgraded copy.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for the last comparison, whose time grows with the number of objects.
+/// Maximum time that clients wait for the final comparison, which takes longer with more database
+/// objects.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(300);
 const PRIMARY_CHANGED_ERROR: &str = "the primary was changed during the upgrade";
 const COPY_DIFFERS_ERROR: &str = "the copy differs after pg_upgrade";
 
 impl Staging {
-    /// Makes the upgraded copy while the service goes on. In the physical way that is a trial.
+    /// Builds the upgraded copy while the service keeps running. For a physical upgrade, this is
+    /// only a trial run.
     pub(super) async fn upgrade(
         &mut self,
         order: &CutoverOrder,
@@ -38,7 +41,8 @@ impl Staging {
         if way == UpgradeMethod::Physical {
             let (mut notes, compared) =
                 self.upgrade_and_verify(version, DataHashExtent::Rows, progress).await?;
-            // The notes on subscriptions are in the plan, and come again with the real run.
+            // Drop the subscription notes, because the plan already shows them and the real run
+            // repeats them.
             notes.retain(|note| !note.contains("ALTER SUBSCRIPTION"));
             notes.push(format!(
                 "proof: in a trial run, pg_upgrade preserved the catalogs and {compared}"
@@ -83,7 +87,8 @@ impl Staging {
         notes.extend(upgrade::analyze(&server.psql, false).await?);
         follower.catch_up(server, progress).await?;
         let copy = server.psql.clone();
-        // A copy that cannot apply a change would let the comparison wait for ever.
+        // Watch for replication errors, because the comparison would wait forever for a copy that
+        // cannot apply a change.
         let watch = async {
             loop {
                 tokio::time::sleep(Duration::from_secs(2)).await;
@@ -101,7 +106,8 @@ impl Staging {
         Ok(notes)
     }
 
-    /// Takes the steps of the pause, while clients go on. Afterwards the copy follows no more.
+    /// Rehearses the steps that normally run while writes are paused, without pausing clients.
+    /// Afterwards the copy no longer replicates from the primary.
     async fn rehearse_write_pause(
         &mut self,
         progress: ProgressCallback<'_>,
@@ -119,7 +125,8 @@ impl Staging {
         Ok(format!("applying the last changes and checking the catalogs took {took:.1} s"))
     }
 
-    /// Fails before the pause for what would fail within it.
+    /// Checks for problems before writes are paused, so that they do not fail the upgrade while
+    /// clients are waiting.
     pub(super) async fn check_before_write_pause(&self) -> Result<(), StageError> {
         StageError::fail_if_any(self.upgrade_obstacles().await?)?;
         if let (Some(follower), Some(forked)) = (&self.logical_follower, &self.initial_catalogs) {
@@ -135,10 +142,11 @@ impl Staging {
         Ok(())
     }
 
-    /// Of a logical upgrade, while the primary runs without clients.
+    /// Applies the last changes of a logical upgrade to the copy, and compares the copy with the
+    /// primary. The primary must be running without clients.
     ///
     /// # Errors
-    /// When the copy does not get the last changes in time, or does not equal the primary.
+    /// Fails if the copy does not receive the last changes in time, or differs from the primary.
     pub async fn drain(&mut self) -> Result<(), StageError> {
         let (Some(follower), Some((_, server)), Some(tally), Some(forked)) =
             (self.logical_follower.take(), &self.staged, &mut self.tally, &self.initial_catalogs)
@@ -176,7 +184,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Of a physical upgrade, when the copy has the primary's last WAL.
+    /// Runs the real `pg_upgrade` of a physical upgrade, after the copy has received the primary's
+    /// last WAL.
     pub(super) async fn upgrade_during_write_pause(
         &mut self,
         version: u32,
@@ -188,8 +197,8 @@ impl Staging {
         Ok(notes)
     }
 
-    /// Upgrades a copy that takes no writes, and compares it with itself. Returns notes, and what was
-    /// compared.
+    /// Upgrades a copy that receives no writes, and compares its contents before and after. Returns
+    /// notes for the operator and a description of what was compared.
     async fn upgrade_and_verify(
         &mut self,
         version: u32,
@@ -208,7 +217,7 @@ impl Staging {
         Ok((notes, compared))
     }
 
-    /// Promotes the copy. Returns where it has left the primary's WAL.
+    /// Promotes the copy, and returns the LSN at which its timeline forks from the primary's.
     async fn promote(&mut self, progress: ProgressCallback<'_>) -> Result<Lsn, StageError> {
         let (copy, server) = self.staged.as_mut().ok_or_else(copy_missing_error)?;
         server.psql.run("postgres", "SELECT pg_promote(false)").await?;
@@ -219,14 +228,15 @@ impl Staging {
             .ancestors
             .last()
             .ok_or_else(|| refused("the promoted copy has no timeline history"))?;
-        // Earlier releases have made tables and a setting that `pg_upgrade` cannot restore.
+        // Earlier Regent releases created tables and a setting that `pg_upgrade` cannot restore.
         server.psql.run("postgres", upgrade::REASSIGN_TABLE_OIDS_SQL).await?;
         let (_, server) = self.staged.as_ref().ok_or_else(copy_missing_error)?;
         self.install_regent_roles(server).await?;
         Ok(fork.end)
     }
 
-    /// Upgrades the promoted copy, and starts it. Returns notes.
+    /// Runs `pg_upgrade` on the promoted copy and starts its server. Returns notes for the
+    /// operator.
     async fn upgrade_and_start(
         &mut self,
         version: u32,

@@ -1,5 +1,6 @@
-//! Each wait for a staged server. A replay can take days, so the bound is the time without progress. A wait
-//! shows its last error meanwhile, and fails with that error.
+//! Waits for the server on a staged copy to reach a condition. WAL replay can take days, so the
+//! main timeout measures time without progress instead of total time. A stalled wait shows the
+//! server's last error, and includes that error if it gives up.
 
 use std::time::Duration;
 
@@ -9,44 +10,49 @@ use super::error::refused;
 use super::server::{POLL_INTERVAL, StagedServer};
 use crate::capability::{ProgressCallback, StageError};
 
-/// A server that repeats an error for so long will not recover. It tries its stream every five seconds.
+/// A server that keeps repeating an error for this long is not expected to recover. PostgreSQL
+/// retries streaming every five seconds.
 const REPEATED_ERROR_TIMEOUT: Duration = Duration::from_secs(60);
-/// A server can be silent for long: it syncs a large directory, or waits for three slow tries of a fetch.
+/// Maximum time without progress. It is long because a server may be syncing a large directory, or
+/// waiting for three slow attempts to fetch WAL.
 pub(super) const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The bound of a copy that progresses and never arrives. The backup program has the same one.
+/// Overall time limit for a copy that makes progress but never catches up. The backup tool has the
+/// same limit.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// After so long without progress, the wait says so.
+/// Time without progress after which the stall is reported.
 const REPORT_STALL_AFTER: Duration = Duration::from_secs(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// One look at a server.
+/// The result of polling a staged server once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StagedServerStatus {
-    /// The wait is over.
+    /// True if the awaited condition holds.
     pub is_condition_met: bool,
-    /// A text that changes with the server's progress.
+    /// Opaque text that changes whenever the server makes progress.
     pub progress_marker: String,
-    /// The server takes sessions, and the agent's has failed for this reason.
+    /// The error of the agent's query, if that query failed although the server accepts
+    /// connections.
     pub query_error: Option<String>,
-    /// The last error or warning in its log.
+    /// The last error or warning in the server log.
     pub last_logged_problem: Option<String>,
-    /// The offset of the last error in its log. It tells a repeated error from an old one.
+    /// File offset of the last error in the server log, which distinguishes a repeated error from
+    /// an old one.
     pub last_error_offset: Option<u64>,
 }
 
 impl StagedServerStatus {
-    /// `text`, followed by the last error.
+    /// Returns `text` followed by the last error.
     fn with_last_error(&self, text: &str) -> String {
         let error = self.query_error.as_deref().or(self.last_logged_problem.as_deref());
         format!("{text}; last error: {}", error.unwrap_or("none"))
     }
 }
 
-/// The time since a server has last progressed.
+/// Tracks how long a staged server has made no progress.
 struct StallTracker {
     last_status: StagedServerStatus,
     last_progress_at: Instant,
-    /// The first failure of that time.
+    /// Time of the first error since the server last made progress.
     failing_since: Option<Instant>,
 }
 
@@ -59,7 +65,8 @@ impl StallTracker {
         }
     }
 
-    /// Returns the text of a stall, if there is one. That text is an error when the wait must end.
+    /// Records a poll result, and returns a message if the server is stalled. The message is
+    /// returned as an error if the wait must be abandoned.
     fn observe(
         &mut self,
         status: StagedServerStatus,
@@ -84,7 +91,8 @@ impl StallTracker {
 }
 
 impl StagedServer {
-    /// Waits until it takes sessions, and `condition` is true in SQL. Only a stall is told.
+    /// Waits until the server accepts connections and the SQL expression `condition` is true. Only
+    /// stalls are reported to `progress`.
     pub async fn wait_until(
         &mut self,
         condition: &str,
@@ -93,7 +101,8 @@ impl StagedServer {
         self.wait_with_callback(condition, |_, stall| stall.into_iter().for_each(progress)).await
     }
 
-    /// The same, while clients wait. After `limit` it fails with the sentence `late`.
+    /// Like `Self::wait_until`, but fails with the message `late` after `limit`. Used while clients
+    /// are waiting.
     pub async fn wait_with_timeout(
         &mut self,
         limit: Duration,
@@ -105,7 +114,8 @@ impl StagedServer {
         waited.unwrap_or_else(|_| Err(refused(format!("{late}: {}", self.recent_errors()))))
     }
 
-    /// As [`Self::until`]. `tell` is called after each look, with the text of a stall.
+    /// Like `Self::wait_until`, but calls `on_poll` after each unsuccessful poll, passing the stall
+    /// message if there is one.
     pub async fn wait_with_callback(
         &mut self,
         condition: &str,

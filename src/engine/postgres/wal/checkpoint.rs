@@ -1,9 +1,9 @@
-//! Checkpoints before a planned stop and at the source of a rewind.
+//! Runs checkpoints before a planned shutdown and on the source server of a rewind.
 //!
-//! Below version 15 only a superuser may write a checkpoint, and Regent's roles are no superusers.
-//! So init and adoption make a function there that does it with the superuser's rights. A cluster
-//! of an earlier release of Regent has no such function. Then the checkpoint is left out, and the
-//! stop itself writes what is dirty.
+//! Before PostgreSQL 15 only a superuser may run `CHECKPOINT`, and Regent's roles are not
+//! superusers. On those versions, initialization and adoption create a `SECURITY DEFINER` function
+//! for it. Clusters set up by an earlier Regent release lack that function, so the checkpoint is
+//! skipped and the shutdown itself writes the dirty buffers.
 
 use tokio_postgres::error::SqlState;
 
@@ -11,11 +11,11 @@ use crate::error::SqlError;
 use crate::postgres::connection::link::SqlSession;
 use crate::postgres::names::{AGENT_ROLE, REWIND_ROLE};
 
-/// The first version with a role for it, `pg_checkpoint`.
+/// The first PostgreSQL version that has the `pg_checkpoint` role.
 const FIRST_VERSION_WITH_CHECKPOINT_ROLE: u32 = 15;
 
-/// SQL that allows Regent's roles to write checkpoints at a server of this version, one statement a
-/// line. A superuser runs it once the schema `regent` exists.
+/// Returns SQL, one statement per line, that lets Regent's roles run checkpoints on this PostgreSQL
+/// version. A superuser must run it after the `regent` schema exists.
 pub(crate) fn grant_privilege_sql(version: u32) -> String {
     if version >= FIRST_VERSION_WITH_CHECKPOINT_ROLE {
         return format!("GRANT pg_checkpoint TO {AGENT_ROLE}, {REWIND_ROLE};\n");
@@ -29,7 +29,7 @@ pub(crate) fn grant_privilege_sql(version: u32) -> String {
     )
 }
 
-/// Writes a checkpoint, if this role may.
+/// Runs a checkpoint, or logs a warning and skips it if the role lacks the privilege.
 pub(crate) async fn write(link: &SqlSession, version: u32) -> Result<(), SqlError> {
     let sql = if version >= FIRST_VERSION_WITH_CHECKPOINT_ROLE {
         "CHECKPOINT"

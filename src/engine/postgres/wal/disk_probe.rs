@@ -1,7 +1,8 @@
-//! Whether the disk of the WAL finishes writes: a small file of its own beside the segments.
+//! Checks that the WAL disk still completes writes, by writing and syncing a small dedicated file
+//! in `pg_wal`.
 //!
-//! It must never sync a file of the server's. The kernel reports a failed write only once, to the
-//! process that syncs first: PostgreSQL would then never hear of the failure.
+//! The probe must never sync one of PostgreSQL's files. The kernel reports a failed write only to
+//! the first process that syncs, so PostgreSQL would never learn of the failure.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,14 +16,15 @@ use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::FileOwner;
 
-/// In `pg_wal`, which may lie on a disk of its own. PostgreSQL and its programs pass over names there that
-/// are no segments.
+/// Name of the probe file. It is in `pg_wal`, which may be on a separate disk. PostgreSQL and its
+/// tools ignore files there that are not WAL segments.
 pub(crate) const PROBE_FILE: &str = "regent.disk";
 
 static THREADS: BlockingPool = BlockingPool::new("disk");
 
-/// Writes and syncs the file, and returns the room that is left. This runs in a thread of its own,
-/// which may hang as long as the disk does. The end of this process does not wait for that thread.
+/// Writes and syncs the probe file, and returns the free bytes on the WAL disk or the data disk,
+/// whichever is less. The I/O runs in a separate thread that may hang with the disk, and process
+/// exit does not wait for that thread.
 pub(crate) async fn probe_disk(
     options: &PostgresOptions,
     owner: FileOwner,
@@ -56,7 +58,8 @@ fn is_full(error: &io::Error) -> bool {
 fn write(path: &std::path::Path, owner: FileOwner) -> io::Result<File> {
     let file =
         OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    // A rewind of another instance reads all files here as the server's user.
+    // Give the file to the server's user, because another instance's `pg_rewind` reads every file
+    // here as that user.
     if let Some((uid, gid)) = owner
         && file.metadata()?.uid() != uid
     {

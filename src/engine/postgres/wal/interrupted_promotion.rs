@@ -1,18 +1,20 @@
-//! D17: what an interrupted promotion leaves in the WAL directory.
+//! Recognizes and cleans up what a crash during promotion leaves in `pg_wal`, for the interrupted
+//! promotion rule (D17).
 //!
-//! PostgreSQL leaves recovery in steps, and a crash can come after each one:
+//! PostgreSQL leaves recovery in steps, and can crash after any of them:
 //!
 //! 1. It copies the last segment, up to the last record, to a file of the new timeline.
 //! 2. It removes `standby.signal`.
-//! 3. It writes the history of the new timeline.
+//! 3. It writes the history file of the new timeline.
 //! 4. It writes the first record of the new timeline.
-//! 5. It names the new timeline in the control file.
-//! 6. It marks the cluster as in production, and takes writes.
+//! 5. It records the new timeline in the control file.
+//! 6. It marks the cluster as in production, and accepts writes.
 //!
-//! From step 5 on, the server starts as a primary on the new timeline ([`is_promoted`]). Before, the
-//! directory is a standby ([`Cluster::is_standby`]), and the new timeline is *unbegun*: it holds no
-//! transaction. A server that took it as its target could follow no other timeline, and could not be promoted
-//! under the same grant. So comparisons ignore it, and a start removes it.
+//! From step 5 on, the server restarts as a primary on the new timeline (see `is_promoted`). Before
+//! that, the directory is still a standby (see `Cluster::is_standby`), and the new timeline is
+//! *unused*: it contains no transaction. A server that chose it as its recovery target could follow
+//! no other timeline, and could not be promoted under the same grant. Comparisons therefore ignore
+//! an unused timeline, and it is removed before the server starts.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom, Take};
@@ -27,19 +29,21 @@ use crate::error::DiskError;
 use crate::facts::{Cluster, ClusterState};
 use crate::postgres::pgdata::durable;
 
-/// Each size of a segment is a multiple of this.
+/// Chunk size for comparing files. Every WAL segment size is a multiple of it.
 const BLOCK_BYTES: usize = 8192;
-/// Where the header of a page has the page's position.
+/// Offset of the page's own LSN within a WAL page header.
 const PAGE_ADDRESS_OFFSET: u64 = 8;
-/// A promotion writes less WAL than this before it names its timeline in the control file.
+/// A promotion writes fewer WAL bytes than this before it records its timeline in the control file.
 const PROMOTION_BYTES: u64 = 256;
 
-/// Where a timeline leaves its parent, if its history is here.
+/// Returns the LSN at which `timeline` forks from its parent, or `None` if its history file is
+/// missing.
 fn fork_lsn(dir: &Path, timeline: u32) -> Result<Option<Lsn>, DiskError> {
     Ok(timeline_history::read_history(dir, timeline)?.ancestors.last().map(|parent| parent.end))
 }
 
-/// Whether a promotion was interrupted between steps 5 and 6.
+/// True if a promotion crashed after recording the new timeline in the control file, but before
+/// marking the cluster as in production.
 pub(crate) fn is_promoted(dir: &Path, cluster: &Cluster) -> Result<bool, DiskError> {
     let timeline = cluster.min_recovery_timeline;
     if cluster.standby_signal
@@ -54,18 +58,20 @@ pub(crate) fn is_promoted(dir: &Path, cluster: &Cluster) -> Result<bool, DiskErr
     Ok(written.is_some_and(|bytes| bytes < PROMOTION_BYTES))
 }
 
-/// A timeline that the control file does not name, with at most one record of its own.
+/// A timeline left by an interrupted promotion: it is not in the control file, and has at most one
+/// WAL record of its own.
 struct UnusedTimeline {
     timeline: u32,
-    /// Its first segment, and empty ones that were prepared for later.
+    /// The timeline's first segment, followed by any empty preallocated segments.
     segments: Vec<SegmentFile>,
-    /// The offset at which it leaves its parent, if its history is here.
+    /// Offset in the first segment at which the timeline forks from its parent. `None` if its
+    /// history file is missing.
     fork_offset: Option<u64>,
 }
 
 struct SegmentFile {
     path: PathBuf,
-    /// The position of its first byte.
+    /// LSN of the segment's first byte.
     start_lsn: u64,
 }
 
@@ -78,8 +84,9 @@ impl SegmentFile {
         })
     }
 
-    /// Its pages from `from` on, up to the first one that carries another address than its own. No
-    /// server reads further. The rest need not be zeros: a promotion fills it with copies of the last page.
+    /// Returns a reader from offset `from` up to the first page whose header has the wrong address,
+    /// which is where PostgreSQL stops reading too. The rest need not be zeros, because a promotion
+    /// fills it with copies of the last page.
     fn read_valid_pages(&self, from: u64) -> io::Result<Take<File>> {
         let mut file = File::open(&self.path)?;
         let (mut end, size, mut address) =
@@ -95,7 +102,8 @@ impl SegmentFile {
         Ok(file.take(end.saturating_sub(from)))
     }
 
-    /// Whether at most one record follows the offset `from`. A timeline's first record is no commit.
+    /// True if at most one record follows the offset `from`. The first record of a timeline is
+    /// never a commit.
     fn has_at_most_one_record(&self, from: u64, size: u64) -> io::Result<bool> {
         let (first, mut length) = (pg_wal::next_record_start(Lsn(from), size), [0; 4]);
         if self.read_valid_pages(first.0)?.read(&mut length)? == 0 {
@@ -108,7 +116,8 @@ impl SegmentFile {
 }
 
 impl UnusedTimeline {
-    /// The bytes decide, so that no WAL is lost with a history file. `older` are the first segment's files of
+    /// Confirms from the segment contents that the timeline is unused, so that a missing history
+    /// file cannot cause WAL to be discarded. `older` lists the files of the same first segment on
     /// older timelines.
     fn is_confirmed_unused(&self, older: &[PathBuf], size: u64) -> io::Result<bool> {
         let Some((first, later)) = self.segments.split_first() else { return Ok(false) };
@@ -125,7 +134,7 @@ impl UnusedTimeline {
         let copied = || {
             Ok::<_, io::Error>(first.read_valid_pages(0)?.take(self.fork_offset.unwrap_or(size)))
         };
-        // A switch at the very beginning of a segment has nothing to copy.
+        // If the timeline forks exactly at a segment boundary, nothing was copied from the parent.
         let mut is_copy = is_zero_padded_prefix(copied()?, io::empty())?;
         for path in older {
             is_copy = is_copy || is_zero_padded_prefix(copied()?, File::open(path)?)?;
@@ -134,7 +143,7 @@ impl UnusedTimeline {
     }
 }
 
-/// The newest timeline, if it is unbegun.
+/// Returns the newest timeline if an interrupted promotion left it unused, and `None` otherwise.
 fn find_unused_timeline(
     dir: &Path,
     cluster: &Cluster,
@@ -164,7 +173,7 @@ fn find_unused_timeline(
     Ok(is_true.map_err(failed)?.then_some(found))
 }
 
-/// Whether `copy` is a beginning of `original`, followed by zeros.
+/// True if `copy` consists of a prefix of `original` followed only by zeros.
 fn is_zero_padded_prefix(copy: impl Read, original: impl Read) -> io::Result<bool> {
     let (mut copy, mut original) = (BufReader::new(copy), original.chain(io::repeat(0)));
     let (mut here, mut there) = (Vec::with_capacity(BLOCK_BYTES), [0; BLOCK_BYTES]);
@@ -187,14 +196,16 @@ fn is_zero_padded_prefix(copy: impl Read, original: impl Read) -> io::Result<boo
     }
 }
 
-/// The newest timeline that has WAL of its own here, or that the control file names.
+/// Returns the newest timeline that has WAL of its own in this directory or is recorded in the
+/// control file.
 pub(crate) fn newest_used_timeline(dir: &Path, cluster: &Cluster) -> Result<u32, DiskError> {
     let unbegun = find_unused_timeline(dir, cluster)?.map(|it| it.timeline);
     let timelines = pg_wal::list_segments(dir)?.into_iter().map(|(timeline, _)| timeline);
     Ok(timelines.filter(|it| Some(*it) != unbegun).fold(cluster.known_timeline(), u32::max))
 }
 
-/// Removes an unbegun timeline. No server may run on the directory.
+/// Removes the unused timeline left by an interrupted promotion, if there is one. No server may be
+/// running on the directory.
 pub(crate) fn remove_unused_timeline(dir: &Path, cluster: &Cluster) -> Result<(), DiskError> {
     let Some(UnusedTimeline { timeline, segments, fork_offset }) =
         find_unused_timeline(dir, cluster)?
@@ -205,7 +216,8 @@ pub(crate) fn remove_unused_timeline(dir: &Path, cluster: &Cluster) -> Result<()
         timeline,
         "an interrupted promotion left a timeline without transactions; removing the timeline"
     );
-    // The steps of the promotion in reverse, so that `find` knows what a crash leaves of this.
+    // Undo the promotion steps in reverse order, so that a crash here leaves a state that is still
+    // recognized as an interrupted promotion.
     if let (Some(fork_offset), Some(SegmentFile { path, .. })) = (fork_offset, segments.first()) {
         let blank = || {
             let mut file = File::options().write(true).open(path)?;

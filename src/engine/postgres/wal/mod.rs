@@ -1,4 +1,4 @@
-//! WAL on disk: records, timelines, checkpoints, and the `restore_command`.
+//! Inspects and manages the WAL on disk: records, timelines, checkpoints and the `restore_command`.
 
 pub(super) mod checkpoint;
 pub(super) mod disk_probe;

@@ -1,4 +1,4 @@
-//! The files of `pg_wal`, and the arithmetic of their pages and records.
+//! Lists the segment files in `pg_wal`, and computes the positions of WAL pages and records.
 
 use std::path::Path;
 
@@ -14,8 +14,8 @@ pub(crate) const PAGE_HEADER_BYTES: u64 = 24;
 
 pub(crate) const LONG_PAGE_HEADER_BYTES: u64 = 40;
 
-/// Where a record of `bytes` that begins at `at` ends, rounded up as the server does. Page headers
-/// that it crosses are not part of its length.
+/// Returns the end LSN of a record of length `bytes` that starts at `at`, aligned as PostgreSQL
+/// aligns it. The length excludes any page headers that the record crosses.
 pub(crate) fn end_of_record(at: Lsn, bytes: u64, segment_bytes: u64) -> Lsn {
     let mut left = bytes.next_multiple_of(8);
     let mut position = at.0;
@@ -34,7 +34,8 @@ pub(crate) fn end_of_record(at: Lsn, bytes: u64, segment_bytes: u64) -> Lsn {
     }
 }
 
-/// Where the record begins that follows the end of another one: behind the header, if a page begins there.
+/// Returns the start LSN of the record that follows `end`, skipping the page header if `end` is on
+/// a page boundary.
 pub(crate) fn next_record_start(end: Lsn, segment_bytes: u64) -> Lsn {
     match end.0 {
         at if at.is_multiple_of(segment_bytes) => Lsn(at + LONG_PAGE_HEADER_BYTES),
@@ -43,22 +44,25 @@ pub(crate) fn next_record_start(end: Lsn, segment_bytes: u64) -> Lsn {
     }
 }
 
-/// The segments in the WAL directory: timeline and name.
+/// Returns the timeline and file name of each segment in `pg_wal`.
 pub(crate) fn list_segments(dir: &Path) -> Result<Vec<(u32, String)>, DiskError> {
     let names = durable::list_dir(&dir.join("pg_wal"))?.into_iter().filter(|name| name.len() == 24);
     let timeline = |name: &str| u32::from_str_radix(name.get(..8)?, 16).ok();
     Ok(names.filter_map(|name| Some((timeline(&name)?, name))).collect())
 }
 
-/// The newest timeline that has WAL here. Segments prepared for later carry it too.
+/// Returns the newest timeline among the segment files, including preallocated ones, but no less
+/// than `at_least`.
 pub(crate) fn newest_timeline(dir: &Path, at_least: u32) -> Result<u32, DiskError> {
     Ok(list_segments(dir)?.into_iter().map(|(timeline, _)| timeline).fold(at_least, u32::max))
 }
 
-/// Keeps the only segment of the former timeline under its plain name, after a promotion.
+/// After a promotion, keeps the previous timeline's segment under its normal name if that timeline
+/// spans only one segment.
 ///
-/// With an archive, PostgreSQL renames the last segment of that timeline to `.partial`. If the timeline also
-/// began in it, a WAL sender needs the plain name for each standby on a still older timeline.
+/// With archiving on, PostgreSQL renames the last segment of the previous timeline to `.partial`.
+/// If the timeline also began in that segment, a WAL sender needs the normal name to serve standbys
+/// that are on an even older timeline.
 pub(crate) fn keep_single_segment_timeline(
     dir: &Path,
     line: &TimelineHistory,
@@ -72,7 +76,8 @@ pub(crate) fn keep_single_segment_timeline(
         if bytes > 0
             && plain == format!("{:08X}{}", former.timeline, segment_number(older.end, bytes))
         {
-            // The archive has the file as `.partial`, and must not get it as a whole segment.
+            // Mark the segment as archived. The archive gets it as `.partial`, and must not also
+            // get it as a complete segment.
             durable::write(&wal.join(format!("archive_status/{plain}.done")), "", owner)?;
             durable::copy(&wal.join(&name), &wal.join(plain), owner)?;
         }
@@ -80,13 +85,14 @@ pub(crate) fn keep_single_segment_timeline(
     Ok(())
 }
 
-/// The name of the segment that holds `at`, without its timeline.
+/// Returns the file name of the segment that contains `at`, without the timeline prefix.
 pub(crate) fn segment_number(at: Lsn, segment_bytes: u64) -> String {
     let (per_id, number) = ((1u64 << 32) / segment_bytes, at.0 / segment_bytes);
     format!("{:08X}{:08X}", number / per_id, number % per_id)
 }
 
-/// The files that hold `from..to` on `line`, oldest first.
+/// Returns the names of the segment files that contain `from..to` on the timeline history `line`,
+/// oldest first.
 pub(crate) fn segment_names(
     line: &TimelineHistory,
     from: Lsn,

@@ -1,9 +1,11 @@
-//! The site's `restore_command`, which a standby runs only while its upstream lacks the WAL that it needs.
+//! Lets a standby run the configured `restore_command` only while its upstream lacks the WAL that
+//! it needs.
 //!
-//! PostgreSQL asks the archive before each stream, and waits for the command without a limit. An archive that
-//! hangs would keep each standby from its new primary. So the command runs behind a script that looks for a
-//! marker file, and kills the command when that file goes. Emptying the setting would not end a call that
-//! runs, and version 13 does not reload it.
+//! PostgreSQL tries the archive before each attempt to stream, and waits for the command without a
+//! timeout. A hung archive would therefore keep every standby from connecting to a new primary. The
+//! command runs inside a wrapper script that watches a marker file and kills the command when that
+//! file is removed. Clearing the setting would not stop a running command, and PostgreSQL 13 cannot
+//! reload it.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::postgres::pgdata::pg_control;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Allows the archive or forbids it, as the standby needs it.
+/// Creates or removes the marker file that lets the standby read from the WAL archive.
 pub(crate) fn set_archive_access(
     options: &PostgresOptions,
     is_needed: bool,
@@ -33,12 +35,13 @@ pub(crate) fn set_archive_access(
     }
 }
 
-/// The same for a standby that runs, by what its upstream has said.
+/// Allows a running standby to read from the archive only if its upstream no longer has the segment
+/// that the standby needs.
 pub(crate) async fn allow_if_needed(
     pg: &Postgres,
     line: &SourceTimeline,
 ) -> Result<(), ChangeError> {
-    // An upstream without a free connection does not say how far back its WAL reaches.
+    // An upstream that has no free connection slot does not report its oldest segment.
     if pg.options.restore_command.is_none() || line.oldest_segment.is_empty() {
         return Ok(());
     }
@@ -53,10 +56,11 @@ pub(crate) async fn allow_if_needed(
 }
 
 impl Postgres {
-    /// Whether the standby reads the archive. One that `streams` needs it no more, and is kept from it.
+    /// Returns whether the standby may read from the archive. If `streams` is true, the standby no
+    /// longer needs the archive, and its access is revoked.
     ///
     /// # Errors
-    /// When the marker cannot be removed.
+    /// Fails if the marker file cannot be removed.
     pub async fn reads_archive(&self, streams: bool) -> Result<bool, DiskError> {
         let is_allowed =
             self.run_file_io(|options, _| Ok(options.data_dir.join(MARKER_FILE).exists())).await?;

@@ -1,8 +1,10 @@
-//! Where the WAL of a primary ends that was stopped in order, read from two files. Clients wait meanwhile,
-//! and `pg_controldata` and `pg_waldump` would cost them a tenth of a switchover.
+//! Finds the end of WAL of a cleanly shut down primary by reading the control file and one segment
+//! directly. Clients are waiting at this point, and running `pg_controldata` and `pg_waldump` would
+//! take a tenth of the switchover time.
 //!
-//! The versions 13 to 18 lay out the bytes that are read here in one way. This module must never guess: it
-//! answers `None` for all that it does not recognise, and the programs are asked then.
+//! The bytes read here have the same layout in PostgreSQL 13 to 18. This module never guesses: it
+//! returns `None` for anything that it does not recognize, and the caller then falls back to those
+//! programs.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -14,12 +16,13 @@ use super::pg_wal::{PAGE_BYTES, end_of_record, segment_number};
 use crate::facts::CleanStop;
 use crate::postgres::pgdata::durable;
 
-/// The server writes the control file in one sector.
+/// PostgreSQL writes the control file's data within one disk sector of this size.
 const CONTROL_BYTES: usize = 512;
-/// `DB_SHUTDOWNED`. A standby that was stopped has another state.
+/// PostgreSQL's `DB_SHUTDOWNED` state. A cleanly stopped standby has a different state.
 const STATE_SHUT_DOWN: u32 = 1;
 
-/// The end of the orderly stop that the control file names.
+/// Returns the end LSN and timeline of the shutdown checkpoint, or `None` if no clean shutdown is
+/// recognized.
 pub(crate) fn read(dir: &Path) -> Option<CleanStop> {
     let mut control = [0; CONTROL_BYTES];
     File::open(dir.join("global/pg_control")).ok()?.read_exact_at(&mut control, 0).ok()?;
@@ -32,11 +35,12 @@ fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at + N)?.try_into().ok()
 }
 
-/// Position and timeline of the last checkpoint, if the control file is whole and says "shut down".
+/// Returns the LSN and timeline of the last checkpoint, if the control file's checksum is valid and
+/// its state is "shut down".
 ///
-/// The file has the state at byte 16, the position at 32, the position from which a recovery would start at
-/// 40, and the timeline at 48. Its checksum follows the last field, whose place differs between versions, and
-/// only zeros follow the checksum.
+/// The state is at byte 16, the checkpoint LSN at 32, the redo LSN at 40, and the timeline at 48.
+/// The checksum follows the last field, whose offset differs between versions, and is followed only
+/// by zeros.
 fn last_checkpoint(control: &[u8]) -> Option<(Lsn, u32)> {
     let sum_at = control.iter().rposition(|byte| *byte != 0)? / 4 * 4;
     let is_whole = crc32c::crc32c(&control[..sum_at]).to_ne_bytes() == bytes_at(control, sum_at)?;
@@ -46,7 +50,8 @@ fn last_checkpoint(control: &[u8]) -> Option<(Lsn, u32)> {
     (is_whole && is_stopped).then(|| (Lsn(u64::from_ne_bytes(at)), timeline))
 }
 
-/// Each segment has its full size from the start.
+/// Returns the WAL segment size, taken from the length of a segment file. Segment files are created
+/// at their full size.
 fn segment_bytes(dir: &Path, timeline: u32) -> Option<u64> {
     let (wal, prefix) = (dir.join("pg_wal"), format!("{timeline:08X}"));
     let names = durable::list_dir(&wal).ok()?;
@@ -55,12 +60,12 @@ fn segment_bytes(dir: &Path, timeline: u32) -> Option<u64> {
     (bytes.is_power_of_two() && (1 << 20..=1 << 30).contains(&bytes)).then_some(bytes)
 }
 
-/// Where the record of an orderly stop ends that begins `at`. `None`: the first bytes are not those of such a
-/// record, or they cross a page.
+/// Returns the end LSN of the shutdown checkpoint record that starts at `at`. Returns `None` if the
+/// record's first bytes do not match a shutdown checkpoint or cross a page boundary.
 ///
-/// The record has length (4 bytes), transaction (4), predecessor (8), kind (1), manager (1), 2 unused, and a
-/// checksum (4). Then come a mark and the length of the data (1 each). The data begins with the position from
-/// which a recovery would start, which is the record itself.
+/// The record header has the length (4 bytes), transaction ID (4), previous LSN (8), record type
+/// (1), resource manager (1), padding (2) and checksum (4). A block ID and the data length follow
+/// (1 byte each). The data begins with the redo LSN, which points to the record itself.
 fn end_of_shutdown(dir: &Path, at: Lsn, timeline: u32, segment_bytes: u64) -> Option<Lsn> {
     const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0;
     const RM_XLOG_ID: u8 = 0;

@@ -1,8 +1,10 @@
-//! D16, second part: before an instance gives up its own WAL, the primary leaves the segment of its fork.
+//! Makes the primary switch to a new WAL segment before this instance discards its own diverged
+//! WAL. This is the second part of the timeline divergence rule (D16).
 //!
-//! A former standby of this instance may have missed all orders, and connects by itself if this instance
-//! leads again. It gets a stream only if its WAL ends in the segment of a fork
-//! ([`crate::postgres::replication::timeline_fork`]). Its position then covers no commit of a later segment.
+//! A former standby of this instance may have missed all role changes, and reconnects by itself if
+//! this instance becomes primary again. It can stream only if its WAL ends in the segment where a
+//! timeline forks (see `crate::postgres::replication::timeline_fork`). The LSN that it reports then
+//! cannot acknowledge any commit in a later segment.
 
 use std::io;
 use std::time::Duration;
@@ -18,13 +20,15 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::replication::identify_system;
 use crate::postgres::replication::protocol::ReplicationClient;
 
-/// A base backup begins with a checkpoint, which writes what is dirty at the primary.
+/// Time limit for starting a base backup, which begins with a checkpoint that writes the primary's
+/// dirty buffers.
 const BACKUP_START_TIMEOUT: Duration = Duration::from_secs(120);
-/// A login and three small questions.
+/// Time limit for a login and three small queries.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lets `primary` begin a new segment, unless it has left the segment of its fork or passed `own_end`. No
-/// former standby has more WAL than this instance had. `own_end` is `None` if that end is not known.
+/// Makes `primary` switch to a new WAL segment, unless it has already left the segment where its
+/// timeline forked or has reached `own_end`. `own_end` is the end of this instance's WAL, which no
+/// former standby can exceed, or `None` if unknown.
 pub(crate) async fn leave_fork_segment(
     options: &PostgresOptions,
     primary: &SourceServer,
@@ -87,7 +91,7 @@ async fn show_setting(stream: &mut ReplicationClient, setting: &str) -> io::Resu
     Ok(stream.row(&format!("SHOW {setting}")).await?.into_iter().next().unwrap_or_default())
 }
 
-/// A segment has 1 MB to 1 GB.
+/// Parses a `wal_segment_size` value, which ranges from 1 MB to 1 GB, into bytes.
 fn parse_segment_size(size: &str) -> Option<u64> {
     match size {
         "1GB" => Some(1 << 30),
@@ -104,8 +108,9 @@ async fn call_pg_switch_wal(
     link.row("switch to a new WAL segment", "SELECT pg_switch_wal()::text", by).await.map(drop)
 }
 
-/// A base backup begins with a new segment, and needs neither a grant nor a free connection. It is the second
-/// choice because the primary logs an error when the session ends.
+/// Forces a WAL switch by starting a base backup, which needs neither an SQL privilege nor a free
+/// client connection. This is only the fallback, because the primary logs an error when the session
+/// ends.
 async fn begin_backup(stream: &mut ReplicationClient) -> io::Result<()> {
     let version = show_setting(stream, "server_version_num").await?;
     let command = match version.parse().is_ok_and(|version: u32| version < 150_000) {

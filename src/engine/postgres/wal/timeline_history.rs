@@ -1,18 +1,20 @@
-//! Timeline histories: which timeline descends from which, and where two of them part.
+//! Reads and writes timeline history files, and finds where two timelines diverge.
 //!
-//! A history file of timeline T lists T's ancestors, each with the position where its successor
-//! leaves it. T itself goes on from the last of these.
+//! The history file of timeline T lists T's ancestors, each with the LSN at which its successor
+//! forks from it. T itself continues from the last of these LSNs.
 //!
-//! PostgreSQL names the *target* of a recovery as the parent, also if the replay has stopped on an ancestor
-//! of that target. The positions of such a file run backwards:
+//! PostgreSQL records the *target* timeline of a recovery as the parent, even if replay stopped on
+//! an ancestor of that target. The LSNs in such a file decrease:
 //!
 //! ```text
 //! as written        as meant
 //! 1  0/58000A0      1  0/2420D20
 //! 2  0/2420D20
 //! ```
-//! A restore corrects its own file, but archives have such files from release 0.2.0 and from other tools.
-//! So [`Line::parse`] reads each file as it is meant, and no other code meets falling positions.
+//!
+//! A restore corrects its own file, but archives may contain such files from release 0.2.0 and from
+//! other tools. `TimelineHistory::parse` therefore normalizes every file, so that no other code
+//! sees decreasing LSNs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,8 +32,8 @@ pub(crate) struct TimelineHistory {
     pub ancestors: Vec<HistoryEntry>,
 }
 
-/// The entries of a history file as they are written, each with the rest of its line. Lines that are no entry
-/// are skipped, as the server does.
+/// Parses the entries of a history file as written, each with the rest of its line. Like
+/// PostgreSQL, it skips lines that are not entries.
 fn raw_entries(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
     text.lines().filter_map(|line| {
         let (timeline, rest) = line.trim_start().split_once(char::is_whitespace)?;
@@ -40,7 +42,7 @@ fn raw_entries(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
     })
 }
 
-/// The same without the timelines that the replay has never reached.
+/// Parses the entries of a history file, dropping the timelines that replay never reached.
 fn normalized_entries(text: &str) -> Vec<(HistoryEntry, &str)> {
     let mut all: Vec<(HistoryEntry, &str)> = Vec::new();
     for (mut entry, rest) in raw_entries(text) {
@@ -52,7 +54,8 @@ fn normalized_entries(text: &str) -> Vec<(HistoryEntry, &str)> {
     all
 }
 
-/// The text of a history file with rising positions; `None`: `text` has them.
+/// Rewrites the text of a history file so that its LSNs never decrease. Returns `None` if no
+/// correction is needed.
 pub(crate) fn corrected_text(text: &str) -> Option<String> {
     let entries = normalized_entries(text);
     let lines = entries.iter().map(|(it, rest)| format!("{}\t{rest}\n", it.timeline));
@@ -60,7 +63,7 @@ pub(crate) fn corrected_text(text: &str) -> Option<String> {
 }
 
 impl TimelineHistory {
-    /// Reads the text of a history file. The positions of the result never fall.
+    /// Parses the text of a history file. The LSNs in the result never decrease.
     pub(crate) fn parse(timeline: u32, text: &str) -> Self {
         Self {
             timeline,
@@ -68,24 +71,26 @@ impl TimelineHistory {
         }
     }
 
-    /// A history file for this line.
+    /// Formats this history as the contents of a history file.
     pub(crate) fn to_file_text(&self) -> String {
         let one = |it: &HistoryEntry| format!("{}\t{}\tno reason is known\n", it.timeline, it.end);
         self.ancestors.iter().map(one).collect::<Vec<_>>().join("\n")
     }
 
-    /// Its timelines, oldest first, each with its end; the last goes on to `end`.
+    /// Returns the ancestors and the timeline itself, oldest first, each with its end LSN. The last
+    /// entry ends at `end`.
     fn entries_until(&self, end: Lsn) -> Vec<HistoryEntry> {
         let last = HistoryEntry { timeline: self.timeline, end };
         self.ancestors.iter().copied().chain([last]).collect()
     }
 
-    /// The last position that both have, given where the WAL of this one ends; none when they
-    /// share no timeline. Equal numbers are not enough: two instances that left a timeline at two
-    /// places, and did not know of each other, both gave the next number to what came after.
+    /// Returns the last LSN that both histories share, given that this one's WAL ends at `end`, or
+    /// `None` if they share no timeline. Comparing timeline numbers is not enough, because two
+    /// instances that fork independently at different LSNs both choose the next number.
     pub(crate) fn last_common_lsn(&self, end: Lsn, other: &Self) -> Option<Lsn> {
         let (mine, theirs) = (self.entries_until(end), other.entries_until(Lsn(u64::MAX)));
-        // One whose history file is gone begins in the middle of the other.
+        // If a history file is missing, that history starts in the middle of the other one, so
+        // align them first.
         let begin = |line: &[HistoryEntry], at: u32| line.iter().position(|s| s.timeline == at);
         let (mine, theirs) =
             match (begin(&theirs, mine[0].timeline), begin(&mine, theirs[0].timeline)) {
@@ -106,7 +111,8 @@ impl TimelineHistory {
         shared
     }
 
-    /// The pieces of this line from `from` to `to`: timeline, begin, end.
+    /// Splits the range `from..to` by timeline, and returns the timeline, start LSN and end LSN of
+    /// each part.
     pub(crate) fn ranges_by_timeline(&self, from: Lsn, to: Lsn) -> Vec<(u32, Lsn, Lsn)> {
         let mut begin = Lsn(0);
         let mut pieces = Vec::new();
@@ -129,7 +135,7 @@ pub(crate) fn file_name(timeline: u32) -> String {
     format!("{timeline:08X}.history")
 }
 
-/// All histories in the WAL directory.
+/// Reads all history files in `pg_wal`.
 pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<HistoryFile>, DiskError> {
     let dir = wal_dir(data_dir);
     let mut files = Vec::new();
@@ -143,14 +149,15 @@ pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<HistoryFile>, DiskError> {
     Ok(files)
 }
 
-/// The line of one timeline, from its history file; without one it has no ancestors.
+/// Reads the history of `timeline`. If its history file is missing, the result has no ancestors.
 pub(crate) fn read_history(data_dir: &Path, timeline: u32) -> Result<TimelineHistory, DiskError> {
     let text = durable::read(&wal_dir(data_dir).join(file_name(timeline)))?.unwrap_or_default();
     Ok(TimelineHistory::parse(timeline, &text))
 }
 
-/// After a recovery has begun `timeline`: makes its history name the timeline where the replay stopped.
-/// No archiver and no standby may have read the file yet.
+/// Corrects the history file of a `timeline` that a recovery has just created, so that its parent
+/// is the timeline on which replay stopped. Must run before an archiver or a standby reads the
+/// file.
 pub(crate) fn correct_history_file(
     data_dir: &Path,
     timeline: u32,
@@ -162,21 +169,22 @@ pub(crate) fn correct_history_file(
     Ok(TimelineHistory::parse(timeline, &text))
 }
 
-/// First line of a history file that only keeps a number from being taken. A server that reads one
-/// finds a timeline that nothing descends from.
+/// Contents of a placeholder history file, which only keeps PostgreSQL from choosing that timeline
+/// number. PostgreSQL reads it as a timeline unrelated to any other.
 const PLACEHOLDER_TEXT: &str = "# regent: this number may be taken by another instance\n";
 
-/// Most numbers that a promotion passes over: one file each.
+/// Maximum number of timeline numbers that a promotion may skip. Each needs a placeholder file.
 const MAX_SKIPPED_TIMELINES: u32 = 10_000;
-/// Most numbers below its own timeline for which a server gets files. Each one costs a sync.
+/// Maximum number of timelines below the server's own for which missing history files are written.
+/// Each file costs an fsync.
 const MAX_BACKFILLED_TIMELINES: u32 = 1_000;
 
-/// Keeps a promotion from taking a number below `least`: the server takes the first after its own
-/// whose history file is not there.
+/// Writes placeholder history files so that a promotion cannot choose a timeline below `least`.
+/// PostgreSQL chooses the first number after its own that has no history file.
 ///
 /// # Errors
-/// [`DiskError::TimelineMade`] when `least` itself or a higher one was made here before;
-/// [`DiskError::TimelineFar`] when it is too far from `own` to be true.
+/// Returns `DiskError::TimelineMade` if `least` or a higher timeline already has a real history
+/// file here, and `DiskError::TimelineFar` if `least` is implausibly far from `own`.
 pub(crate) fn reserve(
     data_dir: &Path,
     own: u32,
@@ -192,7 +200,8 @@ pub(crate) fn reserve(
     {
         return Err(DiskError::TimelineMade(made.timeline));
     }
-    // A server that has found no record of `own` is still on its parent.
+    // Start from the parent timeline, because a server that has replayed no record of `own` is
+    // still on the parent.
     let parent =
         read_history(data_dir, own)?.ancestors.last().map_or(own, |parent| parent.timeline);
     for timeline in
@@ -205,18 +214,19 @@ pub(crate) fn reserve(
     Ok(())
 }
 
-/// The newest timeline up to `most` that has a real history here; 0: there is none.
+/// Returns the newest timeline up to `most` whose history file is not a placeholder, or 0 if there
+/// is none.
 pub(crate) fn newest_real_timeline(data_dir: &Path, most: u32) -> Result<u32, DiskError> {
     let made = read_all(data_dir)?.into_iter().filter(|file| file.text != PLACEHOLDER_TEXT);
     Ok(made.map(|file| file.timeline).filter(|timeline| *timeline <= most).max().unwrap_or(0))
 }
 
-/// Before a start on `timeline`: leaves a history file for each lower number, and none that only keeps a
-/// higher one.
+/// Prepares for a start on `timeline`: ensures that the lower timelines have history files, and
+/// removes placeholders for higher ones.
 ///
-/// PostgreSQL goes through the numbers one by one. A standby that starts stops at the first gap, and takes
-/// the file before it for its target. A standby that streams asks its upstream for each file, and gives up
-/// if one is missing. A clone has only the file of its own timeline.
+/// PostgreSQL probes timeline numbers one by one. A starting standby stops at the first gap and
+/// uses the preceding file as its target. A streaming standby requests every file from its
+/// upstream, and gives up if one is missing. A fresh clone has only the file of its own timeline.
 pub(crate) fn backfill_history_files(
     data_dir: &Path,
     timeline: u32,
@@ -236,8 +246,9 @@ pub(crate) fn backfill_history_files(
     Ok(())
 }
 
-/// Removes the later histories that leave `own` before `end`. A stream has brought them. A standby that
-/// starts would take the newest one as its target, and then refuse to start, or not replay its own WAL.
+/// Removes the history files of later timelines that fork from `own` before `end`, which streaming
+/// may have fetched. Otherwise a starting standby would choose the newest as its target, and then
+/// refuse to start or skip its own WAL.
 pub(crate) fn remove_forks(
     data_dir: &Path,
     own: &TimelineHistory,
@@ -252,13 +263,13 @@ pub(crate) fn remove_forks(
     Ok(())
 }
 
-/// Removes the history of one timeline, if it is there.
+/// Removes the history file of `timeline`, if it exists.
 pub(crate) fn remove(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
     durable::remove(&wal_dir(data_dir).join(file_name(timeline)))
 }
 
-/// The histories of the ancestors in a history. A promotion copies its parent's, and adds an empty line and
-/// one entry.
+/// Reconstructs the ancestors' history files from the text of one history file. This works because
+/// a promotion copies the parent's file and appends an empty line and one entry.
 fn ancestor_histories(text: &str) -> BTreeMap<u32, &str> {
     let (mut histories, mut at) = (BTreeMap::new(), 0);
     for line in text.split_inclusive('\n') {
@@ -274,9 +285,9 @@ fn ancestor_histories(text: &str) -> BTreeMap<u32, &str> {
     histories
 }
 
-/// Takes away what [`reserve`] laid from `timeline` on, here or where it was copied from: a server that
-/// *starts* as a standby looks for the newest timeline it knows a file of, and would find that it is no
-/// child of its own.
+/// Removes the placeholder history files from `timeline` upward, including those copied from
+/// another instance. Otherwise a starting standby would choose the newest placeholder as its
+/// target, and find that it does not descend from its own timeline.
 pub(crate) fn remove_placeholders(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
     for file in read_all(data_dir)? {
         if file.text == PLACEHOLDER_TEXT && file.timeline >= timeline {
@@ -286,7 +297,7 @@ pub(crate) fn remove_placeholders(data_dir: &Path, timeline: u32) -> Result<(), 
     Ok(())
 }
 
-/// Copies all histories into another directory.
+/// Copies all history files into another directory.
 pub(crate) fn copy_all(data_dir: &Path, into: &Path, owner: FileOwner) -> Result<(), DiskError> {
     for file in read_all(data_dir)? {
         durable::write(&into.join(file_name(file.timeline)), &file.text, owner)?;

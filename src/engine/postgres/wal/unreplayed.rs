@@ -1,8 +1,10 @@
-//! D15: a standby gives no position and is not promoted while its disk has WAL that it has not replayed.
+//! Enforces the complete replay rule (D15): a standby neither reports its final LSN nor is promoted
+//! while its disk has unreplayed WAL.
 //!
-//! A server says "no more WAL" also when it does not find a timeline or a segment. `pg_waldump` is a second
-//! reader of the same files. Only a record that it has read objects: a failover must not depend on a
-//! further process, which a host without memory or files cannot start.
+//! PostgreSQL also reports the end of WAL when it merely cannot find a timeline or a segment, so
+//! `pg_waldump` reads the same files as a cross-check. The check fails only if `pg_waldump`
+//! actually finds a record. A failover must not depend on an extra process, which a host that is
+//! out of memory or file descriptors cannot start.
 
 use regent_core::role::Lsn;
 
@@ -11,8 +13,8 @@ use crate::error::{ChangeError, DiskError};
 use crate::postgres::instance::Postgres;
 use crate::postgres::pgdata::pg_control;
 
-/// Refuses a server that has replayed up to `replayed`, if a whole record follows on its disk. `received` is
-/// the end of what this run of the server has received.
+/// Fails if the disk has a complete WAL record after `replayed`. `received` is the last LSN that
+/// the server has received since it started.
 pub(crate) async fn check(
     pg: &Postgres,
     replayed: Lsn,
@@ -43,7 +45,8 @@ async fn find_unreplayed_record(
         timeline_history::read_history(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?)
     });
     let line = line.await?;
-    // The usual failover starts no process: a server streams only after it has replayed its files.
+    // Fast path that lets a typical failover skip `pg_waldump`: a server streams only after it has
+    // replayed its local files.
     let is_on_newest = line.ancestors.last().is_none_or(|parent| replayed > parent.end);
     if is_on_newest && received.is_some_and(|received| replayed >= received) {
         return Ok(None);

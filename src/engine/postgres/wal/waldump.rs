@@ -1,4 +1,5 @@
-//! WAL on disk, read by `pg_waldump`: where a record ends, where all of it ends, which commits.
+//! Reads the WAL on disk with `pg_waldump`, to find where a record ends, where the WAL ends, and
+//! which transactions committed.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -18,16 +19,17 @@ use crate::postgres::pgdata::durable;
 use crate::postgres::programs::{FinishedProgram, Programs};
 use crate::postgres::task;
 
-/// Reading gigabytes of WAL takes a while; longer than this is a hung disk.
+/// Time limit for one `pg_waldump` run. It allows for gigabytes of WAL, so a longer run indicates a
+/// hung disk.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
-/// Most lost commits that are listed one by one.
+/// Maximum number of lost commits that are listed individually.
 const MAX_LISTED: usize = 1000;
 
-/// How `pg_waldump` says that it read up to the last record, and that there was none.
+/// The messages that `pg_waldump` prints after the last record, and when it finds no record at all.
 const END_OF_WAL_MESSAGE: &str = "error in WAL record at";
 const NO_RECORD_MESSAGE: &str = "could not find a valid record";
 
-/// One line of `pg_waldump`.
+/// A WAL record parsed from one line of `pg_waldump` output.
 struct WaldumpRecord<'a> {
     bytes: u64,
     xid: u32,
@@ -40,7 +42,7 @@ fn parse_record(line: &str) -> Option<WaldumpRecord<'_>> {
     let word = |text: &'static str| {
         after(text).map(|rest| rest.split([',', ' ']).next().unwrap_or_default())
     };
-    // "len (rec/tot):    114/   114"
+    // The length field looks like `len (rec/tot): 114/ 114`.
     let bytes = after("len (rec/tot):")?.split_once('/')?.1.trim_start();
     Some(WaldumpRecord {
         bytes: bytes.split(',').next()?.trim().parse().ok()?,
@@ -50,7 +52,7 @@ fn parse_record(line: &str) -> Option<WaldumpRecord<'_>> {
     })
 }
 
-/// Where to read: records of one timeline, from a position to another or to the last one.
+/// A range of WAL on one timeline. If `to` is `None`, the range extends to the last record.
 struct WalRange {
     timeline: u32,
     from: Lsn,
@@ -63,7 +65,7 @@ impl WalRange {
         format!("{:08X}{}", self.timeline, segment_number(at, self.segment_bytes))
     }
 
-    /// The segments that it begins and ends in.
+    /// Returns the names of the first and last segment files of the range.
     fn first_and_last_segment(&self, dir: &Path) -> Result<(String, String), DiskError> {
         let first = self.segment(self.from);
         let last = match self.to {
@@ -88,8 +90,8 @@ async fn run_waldump(
 ) -> Result<FinishedProgram, DiskError> {
     let wal = dir.join("pg_wal");
     let (from, to) = (range.from.to_string(), range.to.map(|to| to.to_string()));
-    // The segments are named. Given only a directory, the program takes their size from the first
-    // file that it meets. That may be a segment that was prepared for later and has nothing in it.
+    // Pass the segment names explicitly. Given only a directory, `pg_waldump` reads the segment
+    // size from the first file that it finds, which may be an empty preallocated segment.
     let (first, last) = range.first_and_last_segment(dir)?;
     let mut args: Vec<&OsStr> = vec!["-p".as_ref(), wal.as_os_str()];
     args.extend(["-s", &from].map(OsStr::new));
@@ -99,7 +101,7 @@ async fn run_waldump(
     programs.run_lines("pg_waldump", &args, &[], SCAN_TIMEOUT, line).await
 }
 
-/// Whether nothing was ever written to the segment that the stretch begins in.
+/// True if nothing was ever written to the first segment of the range.
 fn is_blank(dir: &Path, range: &WalRange) -> Result<bool, DiskError> {
     let path = dir.join("pg_wal").join(range.segment(range.from));
     let mut head = [0; PAGE_HEADER_BYTES as usize];
@@ -108,7 +110,8 @@ fn is_blank(dir: &Path, range: &WalRange) -> Result<bool, DiskError> {
     Ok(head.iter().all(|byte| *byte == 0))
 }
 
-/// An orderly stop as a primary, if that is how the server was left.
+/// Returns the end LSN and timeline of the shutdown checkpoint, or `None` if the server was not
+/// cleanly shut down as a primary.
 pub(crate) async fn clean_stop(
     dir: &Path,
     programs: &Programs,
@@ -146,11 +149,12 @@ pub(crate) async fn is_end_of_shutdown(
     end: Position,
     segment_bytes: u64,
 ) -> Result<bool, DiskError> {
-    /// That record, and the header of a page.
+    /// Enough bytes to cover a shutdown checkpoint record and a page header.
     const SEARCH_BYTES: u64 = 256;
     let (Position { timeline, end, .. }, mut is_found) = (end, false);
     let before = end.0.saturating_sub(SEARCH_BYTES);
-    // No record can be found in the rest of a segment that was switched, so the last segment comes first.
+    // Search the last segment first, because `pg_waldump` finds no record in the unused rest of a
+    // switched segment.
     for from in
         BTreeSet::from([before, before.max(end.0 - end.0 % segment_bytes)]).into_iter().rev()
     {
@@ -171,7 +175,8 @@ pub(crate) async fn is_end_of_shutdown(
     Ok(is_found)
 }
 
-/// Where the WAL in the directory ends, whole records only, and the line it is on.
+/// Returns the end LSN of the last complete WAL record in the data directory, and the history of
+/// its timeline.
 pub(crate) async fn end_of_wal(
     dir: &Path,
     programs: &Programs,
@@ -182,14 +187,16 @@ pub(crate) async fn end_of_wal(
         task::run_blocking(move || interrupted_promotion::newest_used_timeline(&data_dir, &found))
             .await?;
     let line = timeline_history::read_history(dir, timeline)?;
-    // A switch newer than the last checkpoint: its WAL begins where it left its parent.
+    // If the timeline is newer than the last checkpoint, start reading where it forks from its
+    // parent.
     let switch = line.ancestors.last().map_or(Lsn(0), |a| a.end);
     let from = if timeline == cluster.timeline { cluster.checkpoint } else { switch };
     let segment_bytes = cluster.segment_bytes;
     let range = WalRange { timeline, from, to: None, segment_bytes };
     let mut end = from;
     let may_be_empty = timeline != cluster.timeline;
-    // A switch at the very beginning of a segment, and nothing was written after it.
+    // The segment is blank if the timeline forks exactly at a segment boundary and nothing was
+    // written afterwards.
     if !(may_be_empty && is_blank(dir, &range)?) {
         let ended = run_waldump(dir, programs, &range, &[], |line| {
             if let Some(r) = parse_record(line) {
@@ -197,15 +204,16 @@ pub(crate) async fn end_of_wal(
             }
         })
         .await?;
-        // The program always ends with an error, because no record follows the last one. If it
-        // found no record at all, something is wrong, unless nothing was written after the switch.
+        // `pg_waldump` always exits with an error after the last record. Finding no record at all
+        // is a real failure, unless nothing was written since the timeline switch.
         let nothing = may_be_empty && ended.stderr.contains(NO_RECORD_MESSAGE);
         if end == from && !nothing {
             return Err(ended.failure("pg_waldump"));
         }
     }
     let end = end.max(cluster.min_recovery_end);
-    // A crash of the processes leaves WAL written and not flushed; only flushed ends are reported.
+    // A process crash can leave WAL written but not flushed. Sync it, so that the reported LSN is
+    // durable.
     for name in segment_names(&line, from, end, cluster.segment_bytes) {
         let path = dir.join("pg_wal").join(name);
         if let Ok(file) = File::open(&path) {
@@ -215,7 +223,8 @@ pub(crate) async fn end_of_wal(
     Ok((end, line))
 }
 
-/// The first whole record of `line` from `from` on, with its timeline.
+/// Returns the timeline and LSN of the first complete record at or after `from` on the history
+/// `line`, or `None` if there is none.
 pub(crate) async fn first_record(
     dir: &Path,
     programs: &Programs,
@@ -241,8 +250,9 @@ pub(crate) async fn first_record(
     Ok(None)
 }
 
-/// Counts the commits between `from` and `to` on `line`, without those that wrote to the file `canary`.
-/// Before version 15 `pg_waldump` cannot select a file, and those count too.
+/// Counts the commits between `from` and `to` on the history `line`, excluding transactions that
+/// wrote to the relation file `canary`. Before PostgreSQL 15, `pg_waldump` cannot filter by
+/// relation, so those transactions are counted too.
 pub(crate) async fn count_commits(
     dir: &Path,
     programs: &Programs,
@@ -278,7 +288,8 @@ pub(crate) async fn count_commits(
             }
         })
         .await?;
-        // Segments that are gone already: what they held cannot be counted.
+        // If segments were already removed, their commits cannot be counted, so the result is
+        // marked incomplete.
         let whole = ended.ok
             || [END_OF_WAL_MESSAGE, NO_RECORD_MESSAGE].iter().any(|m| ended.stderr.contains(m));
         lost.cut_short |= !whole;

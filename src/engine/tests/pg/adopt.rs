@@ -1,5 +1,5 @@
-//! A cluster that Regent did not make: what is refused, and what becomes of a configuration that lies
-//! outside of the directory, as Debian's does.
+//! Tests the adoption of a PostgreSQL cluster that Regent did not create: what is refused, and how
+//! configuration files outside the data directory (as on Debian) are handled.
 
 use std::fs;
 use std::io::Read as _;

@@ -1,4 +1,5 @@
-//! An archive that has other content under a name of the primary's, or a timeline of another server (R11).
+//! Tests the single archive writer rule (R11) with an archive that contains another server's
+//! timeline, or different content under one of the primary's file names.
 
 use std::fs;
 use std::path::PathBuf;

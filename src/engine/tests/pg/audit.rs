@@ -1,4 +1,5 @@
-//! What the agent's repeated queries write to the log of a site that logs all statements.
+//! Tests what the agent's periodic queries add to the PostgreSQL log in an installation that logs
+//! all statements.
 
 use regent_engine::Engine;
 

@@ -1,4 +1,5 @@
-//! Declared roles, databases and extensions, on a server whose rules admit no superuser over the socket.
+//! Tests declared roles, databases and extensions on a server whose access rules admit no superuser
+//! over the Unix socket.
 
 use regent_engine::postgres::DeclaredCatalog;
 use regent_engine::{Engine, StartAs, SyncNames};

@@ -1,4 +1,5 @@
-//! Copies on the hosts that people have: settings of their own, disks of their own, links, little room.
+//! Tests clones and rewinds on realistic hosts, which have host-specific settings, separate disks,
+//! symbolic links or little free space.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

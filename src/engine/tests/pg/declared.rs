@@ -1,4 +1,4 @@
-//! Settings that a service declares.
+//! Tests how the PostgreSQL settings in a service's declaration are validated and applied.
 
 use std::time::Instant;
 

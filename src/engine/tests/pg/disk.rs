@@ -1,4 +1,5 @@
-//! What lies on disk: closed, without secrets, and never half of something.
+//! Tests the state that Regent leaves on disk. A data directory started manually serves no clients,
+//! no password is exposed, and a partial copy is never used.
 
 use std::fs;
 use std::net::TcpStream;

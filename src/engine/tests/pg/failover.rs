@@ -1,4 +1,4 @@
-//! Role changes from end to end.
+//! End-to-end tests of failovers and switchovers with real PostgreSQL servers.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Servers that take no new session: what a change of roles needs is there all the same.
+//! Tests that role changes still work on servers that have no free connection slots.
 
 use regent_engine::{Engine, StartAs, SyncNames};
 use tokio_postgres::Client;

@@ -1,4 +1,5 @@
-//! What the application would meet, although the agent's own session works.
+//! Tests the health checks for problems that would affect the application although the agent's own
+//! session works.
 
 use std::fs;
 

@@ -1,5 +1,6 @@
-//! D17: a crash after each step of a promotion. The test promotes a server, puts its earlier directory
-//! back, and adds the files that the promotion had written by then.
+//! Tests the interrupted promotion rule (D17) by simulating a crash after each step of a promotion.
+//! Each test promotes a server, restores its earlier data directory, and adds the files that the
+//! promotion had written up to that step.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Regent's sessions load no library that a minor upgrade could have replaced.
+//! Tests that Regent's sessions load no shared library that a minor PostgreSQL upgrade could have
+//! replaced.
 
 use std::time::Instant;
 

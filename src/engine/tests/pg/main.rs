@@ -1,4 +1,4 @@
-//! The engine against real PostgreSQL servers on this machine.
+//! Integration tests that run the engine against real PostgreSQL servers on the local machine.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,5 +1,6 @@
-//! The engine's rules for relays (protocol.md D20), clones (D21) and the takeover of a copy (O5). Each case
-//! runs once with its rule, and once without it to show that the case can tell the difference.
+//! Mutation tests of the engine's rules for cascading replication (D20), clone freshness (D21) and
+//! takeover role creation (O5). Each scenario runs once with its rule and once without it, to show
+//! that the scenario detects the difference.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Whose acknowledgements a commit waits for.
+//! Tests which synchronous standbys a commit waits for, including while that set changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! Another server on the same host, and the operator who gets into a closed one.
+//! Tests that the agent never mistakes another server on the same host for its own. Also tests an
+//! operator's access to a server that rejects client connections.
 
 use regent_engine::postgres::Postgres;
 use regent_engine::{DiskError, Engine, RebuildError, SqlError, StartAs, SyncNames};

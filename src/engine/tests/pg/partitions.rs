@@ -1,4 +1,5 @@
-//! The check of a schema for two sites: its statements run as printed, and keep what the schema meant.
+//! Tests the check that prepares a schema for an active-active pair. The SQL statements that it
+//! suggests must run as printed and preserve the schema's meaning.
 
 use regent_engine::postgres::dsn::DsnLogin;
 use regent_engine::postgres::partitions::{

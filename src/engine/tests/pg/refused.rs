@@ -1,4 +1,5 @@
-//! A living server that refuses the agent is told from one that goes down, and a commit's wait from another.
+//! Tests that the agent distinguishes a running server that refuses its login from one that is
+//! shutting down, and identifies what a blocked commit waits for.
 
 use std::time::Duration;
 

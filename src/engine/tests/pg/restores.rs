@@ -1,5 +1,5 @@
-//! How a standby gets its WAL when the archive hangs, and when the primary has removed that WAL. Also the
-//! restore from a standby.
+//! Tests how a standby obtains WAL when the archive hangs, and when the primary has already removed
+//! that WAL. Also tests a restore from a standby.
 
 use std::fs;
 use std::path::Path;

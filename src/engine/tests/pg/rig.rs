@@ -1,4 +1,5 @@
-//! A primary and its standbys as real processes on loopback, ended with the test.
+//! Test fixture that runs a primary and its standbys as real processes on loopback, and stops them
+//! when the test ends.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! TLS between instances: it is used, and a server with a wrong certificate is not trusted.
+//! Tests that instances use TLS between each other, and reject a server with a wrong certificate.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,5 @@
-//! Settings and files that a server reads only when it is too late: told of before, and survived.
+//! Tests faulty settings and files that PostgreSQL would notice only later, for example at its next
+//! start. Regent must report them in advance, and the server must survive them.
 
 use std::fs;
 use std::io::Write as _;

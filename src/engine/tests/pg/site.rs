@@ -1,4 +1,5 @@
-//! A site may set any default as it likes: for the server, for a role, for a database.
+//! Tests that Regent is unaffected by the defaults that an installation sets for the server, a role
+//! or a database.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Replication slots over changes of roles and of the declaration.
+//! Tests how replication slots are maintained across role changes and changes to the service
+//! declaration.
 
 use regent_engine::{Engine, StartAs, SyncNames, Upstream};
 

@@ -1,5 +1,5 @@
-//! Timeline numbers that repeat: two standbys of the same primary, each promoted without the other
-//! knowing of it.
+//! Tests timeline handling, including duplicate timeline numbers. These arise when two standbys of
+//! the same primary are promoted without knowing of each other.
 
 use regent_engine::{ChangeError, Engine, RebuildError, SqlError, StartAs, SyncNames};
 

@@ -1,4 +1,5 @@
-//! The comparison of a primary with a standby: only what was compared and is equal passes.
+//! Tests the data comparison between a primary and a standby. Data passes only if it was actually
+//! compared and found equal.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Warnings that are no cancelled wait, and the repair of what keeps a primary closed.
+//! Tests that warnings unrelated to a cancelled synchronous replication wait do not fail a commit.
+//! Also tests that a superuser can repair a primary that still rejects clients.
 
 use regent_engine::Engine;
 

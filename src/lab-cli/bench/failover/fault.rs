@@ -1,4 +1,5 @@
-//! What is done to a lab, by pid or on its switch, and how long it lasts.
+//! Injects the faults of the failover benchmark into a lab, either by signalling processes or by
+//! dropping packets on the lab's network.
 
 use std::time::Duration;
 
@@ -50,10 +51,11 @@ pub enum NodeRole {
 }
 
 impl NodeRole {
-    /// Gives the node in the zone of `primary` this role, and returns it.
+    /// Transfers Raft leadership so that the coordinator in the zone of `primary` has this role,
+    /// and returns that coordinator.
     ///
     /// # Errors
-    /// The lab has no such node, or no majority without it.
+    /// The lab has no coordinator in that zone, or would have no majority without it.
     pub async fn assign_in_primary_zone(
         self,
         lab: &Lab,
@@ -79,10 +81,10 @@ impl NodeRole {
 }
 
 impl FailoverFault {
-    /// Does it to the primary's host and to the node `beside` it.
+    /// Injects this fault on both the primary's host and the coordinator `beside`.
     ///
     /// # Errors
-    /// It could not be done.
+    /// The fault could not be injected.
     pub fn inject_with_coordinator(
         self,
         lab: &Lab,
@@ -98,7 +100,7 @@ impl FailoverFault {
         signal_primary_host(lab, primary, signal)
     }
 
-    /// As on the command line.
+    /// Returns the fault's name as it is spelled on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Postmaster => "postmaster",
@@ -114,28 +116,29 @@ impl FailoverFault {
         }
     }
 
-    /// Whether another instance must become primary.
+    /// True if another instance must become the primary after this fault.
     pub const fn changes_primary(self) -> bool {
         !matches!(self, Self::Postmaster | Self::Coordinators)
     }
 
-    /// Whether packets are dropped.
     const fn drops_packets(self) -> bool {
         self.is_partition() || matches!(self, Self::Drop)
     }
 
-    /// Whether a client with a session is no good measure. Either the client's own deadlines would
-    /// be measured, or its session goes on while no new session begins.
+    /// True if the outage must be measured with new connections. A client with an open session
+    /// would either measure its own timeouts, or keep working while no new session can start.
     pub const fn needs_prober(self) -> bool {
         self.drops_packets() || matches!(self, Self::FreezePostmaster)
     }
 
-    /// Whether the old primary lives on, with clients on its side.
+    /// True if the old primary keeps running behind a network partition, where local clients can
+    /// still reach it.
     pub const fn is_partition(self) -> bool {
         matches!(self, Self::Cut | Self::CutOne)
     }
 
-    /// How long it stays before it is taken back.
+    /// Returns the minimum time for which the fault stays in place: `hold` for temporary faults,
+    /// otherwise zero.
     pub fn min_duration(self, hold: Duration) -> Duration {
         match self {
             Self::Freeze
@@ -147,10 +150,10 @@ impl FailoverFault {
         }
     }
 
-    /// Whether this lab can take it.
+    /// Checks that this fault can be injected into `lab`.
     ///
     /// # Errors
-    /// Says what is missing.
+    /// The lab lacks its own network, a second instance or enough coordinators.
     pub fn check(self, lab: &Lab, instances: usize) -> CliResult {
         if self.drops_packets() && lab.network.is_none() {
             let error =
@@ -171,10 +174,10 @@ impl FailoverFault {
         Ok(())
     }
 
-    /// Does it to `primary`.
+    /// Injects this fault into the lab whose current primary is `primary`.
     ///
     /// # Errors
-    /// It could not be done.
+    /// The fault could not be injected.
     pub async fn inject(self, lab: &Lab, primary: &LabInstance) -> CliResult {
         match self {
             Self::Postmaster => signal_postmaster(lab, primary, Signal::Kill).await,
@@ -208,7 +211,7 @@ fn injection_error(error: DatabaseError) -> CliError {
     from_lab_error("cannot inject the fault on the primary", error.into())
 }
 
-/// Cuts the primary's machine off from all others except `kept`.
+/// Partitions the primary's machine from all other machines, except the listed ones.
 fn isolate_primary(lab: &Lab, primary: &LabInstance, reachable: &[&String]) -> CliResult {
     isolate_machines(lab, std::slice::from_ref(&primary.id), reachable)
 }

@@ -1,5 +1,5 @@
-//! What clients with open sessions on the old primary's own machine were told after a cut, and
-//! whether that was true.
+//! Runs clients on the old primary's own machine during a network partition. Afterwards it checks
+//! whether the writes acknowledged to these clients survived the failover.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use crate::error::{CliResult, ErrorContext as _};
 
-/// The phase that begins with the grant of the new epoch.
+/// Name of the failover phase that begins when the Raft log chooses the new primary.
 const PROMOTE_PHASE: &str = "promote";
 
-/// Those clients.
+/// Clients that write through open sessions from the old primary's own machine.
 pub struct PrimaryHostClients {
     locals: LocalWriters,
     table: Table,
@@ -25,7 +25,7 @@ pub struct PrimaryHostClients {
 }
 
 impl PrimaryHostClients {
-    /// Opens their sessions, from the primary's machine.
+    /// Creates a test table, and opens the clients' sessions from the primary's machine.
     pub async fn open(
         lab: &Lab,
         databases: &LabDatabases,
@@ -48,7 +48,8 @@ impl PrimaryHostClients {
         Ok(Self { locals, table, access })
     }
 
-    /// Ends them, and compares what they were told with what the present primary has.
+    /// Stops the clients, and compares the responses that they received with the rows on the
+    /// current primary.
     pub async fn close(
         self,
         fault: Instant,
@@ -58,7 +59,7 @@ impl PrimaryHostClients {
         let verdict = verify(&self.access, &self.table, &ledger, RUN_TIMEOUT)
             .await
             .or_internal(|| "cannot read the rows back".to_owned())?;
-        // Best effort: the next run has a table of its own.
+        // Errors are ignored, because the next run uses a new table.
         let _ = self.table.drop(&self.access, RUN_TIMEOUT).await;
         let granted = operation.and_then(grant_time);
         let after = |since: Option<Instant>| -> Vec<i64> {
@@ -84,7 +85,7 @@ fn acked_attempts(ledger: &Ledger) -> impl Iterator<Item = &WriteAttempt> {
     ledger.attempts().iter().filter(|one| one.outcome == WriteOutcome::Acked)
 }
 
-/// From the first row that is lost to the last.
+/// Returns the time between the acknowledgements of the first and the last lost row.
 pub fn lost_rows_span(ledger: &Ledger, verdict: &TableVerdict) -> Duration {
     let lost: Vec<_> =
         acked_attempts(ledger).filter(|one| verdict.lost.contains(&one.id)).collect();
@@ -92,29 +93,29 @@ pub fn lost_rows_span(ledger: &Ledger, verdict: &TableVerdict) -> Duration {
     ends.map_or(Duration::ZERO, |(first, last)| last.done.saturating_duration_since(first.done))
 }
 
-/// When the new epoch began, on this program's clock: nodes and clients share the machine's.
+/// Returns the time at which the new primary was chosen, as an `Instant` of this process. The
+/// conversion is valid because coordinators and clients share this machine's clock.
 fn grant_time(operation: &v1::Operation) -> Option<Instant> {
     let began = operation.history.iter().find(|one| one.phase == PROMOTE_PHASE)?;
     let at = UNIX_EPOCH + Duration::from_millis(began.at_ms);
     Instant::now().checked_sub(SystemTime::now().duration_since(at).ok()?)
 }
 
-/// What they were told.
+/// Results of the clients that wrote from the old primary's machine during a network partition.
 pub struct PrimaryHostReport {
     rows: WriteCounts,
     acked_after_fault: usize,
     time_to_last_ack: Option<Duration>,
     time_to_grant: Option<Duration>,
-    /// Rows acknowledged by the old primary when there was a new one.
+    /// Ids of the rows that the old primary acknowledged after a new primary had been chosen.
     pub acked_after_grant: Vec<i64>,
-    /// What became of their rows.
+    /// Result of comparing these clients' writes with the rows on the current primary.
     pub verdict: TableVerdict,
-    /// How long a time the lost rows are of.
+    /// Time between the acknowledgements of the first and the last lost row.
     pub lost_span: Duration,
 }
 
 impl PrimaryHostReport {
-    /// For programs.
     pub fn to_json(&self) -> Value {
         json!({
             "acked": self.rows.acked,
@@ -131,10 +132,10 @@ impl PrimaryHostReport {
     }
 }
 
-/// A run in which no row is acknowledged for so long has failed.
+/// A run fails if no row is acknowledged for this long.
 pub const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// In milliseconds.
+/// Converts a duration to fractional milliseconds.
 pub fn duration_ms(time: Duration) -> f64 {
     super::super::report::micros_to_ms(u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
 }

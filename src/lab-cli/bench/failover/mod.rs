@@ -1,15 +1,16 @@
-//! `bench failover`: the primary database of a lab is killed, frozen or asked to hand over, again
-//! and again. It measures how long no row was acknowledged, and whether an acknowledged row was
-//! lost.
+//! `regent bench failover`: repeatedly kills, freezes or switches over the primary of a lab (a
+//! local test cluster). It measures how long no write was acknowledged, and whether an acknowledged
+//! row was lost.
 //!
-//! The client is the lab's own steady writer: a row each 5 ms over one connection, to whichever
-//! host takes writes, deadlines of one second; or through the lab's HAProxy. The gap of a run is the
-//! longest time between two acknowledgements from the fault until all standbys stream again, so a
-//! second silence while the old primary comes back counts too.
+//! The client is the lab's steady writer. It inserts a row every 5 ms over one connection, with
+//! timeouts of one second, either on whichever host accepts writes or through the lab's proxy. A
+//! run's gap is the longest time between two acknowledgements from the fault until all standbys
+//! stream again, so a second outage while the old primary rejoins also counts.
 //!
-//! Where packets are dropped the steady writer measures its own deadlines (`steady_gap_ms`); the gap
-//! is then that of a prober, which opens fresh connections to every host each 20 ms. What clients
-//! with open sessions on the old primary's own machine are told meanwhile is in `side`.
+//! When packets are dropped, the steady writer's gap (`steady_gap_ms`) only reflects its own
+//! timeouts. The gap is then measured by a prober, which opens new connections to every host every
+//! 20 ms. The `local_clients` module records the results that clients on the old primary's own
+//! machine get during a network partition.
 
 pub mod fault;
 mod local_clients;
@@ -87,7 +88,7 @@ pub enum Through {
 }
 
 impl Through {
-    /// As on the command line.
+    /// Returns the value as it is spelled on the command line.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Hosts => "hosts",
@@ -96,10 +97,10 @@ impl Through {
         }
     }
 
-    /// How such a client logs in.
+    /// Returns the connection parameters for a client that reaches the primary by this method.
     ///
     /// # Errors
-    /// The lab has no such proxy.
+    /// The lab does not have the selected proxy.
     pub fn access(self, databases: &LabDatabases) -> CliResult<DatabaseAccess> {
         match self {
             Self::Hosts => Ok(databases.access()),
@@ -117,7 +118,7 @@ impl Through {
     }
 }
 
-/// Runs it.
+/// Runs the failover benchmark and prints its report. Fails if the service violated a guarantee.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if !args.to_region.is_empty() && args.fault != FailoverFault::Switchover {
         return Err(CliError::usage("cannot measure a failover")

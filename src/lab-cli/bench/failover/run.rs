@@ -1,4 +1,5 @@
-//! One run: a writer, a fault, the first acknowledgement after it, and all mended again.
+//! One run of the failover benchmark. It starts a writer, injects a fault, waits for the next
+//! acknowledged write, heals the lab, and checks the stored rows.
 
 use std::time::{Duration, Instant};
 
@@ -19,50 +20,54 @@ use super::local_clients::{
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::{LabOperator, from_lab_error};
 
-/// Writes go on for so long before the fault, without `--undisturbed`.
+/// Time for which the writer runs before the fault, unless `--undisturbed` is given.
 const WARM_UP_TIME: Duration = Duration::from_secs(1);
-/// And after the first acknowledgement, before anything is mended: a second silence may follow.
+/// Time to wait between the first acknowledged write and healing the lab, because a second outage
+/// may follow.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// What became of a run.
+/// The result of one run of the failover benchmark.
 pub struct FailoverRun {
-    /// Whether rows were acknowledged again, by another instance where it had to be one.
+    /// True if writes were acknowledged again after the fault, by a different instance if the fault
+    /// requires a new primary.
     pub resumed: bool,
-    /// The longest time without an acknowledgement; of the prober, where there was one.
+    /// Longest time without an acknowledged write, as seen by the prober if the run used one,
+    /// otherwise by the steady writer.
     pub gap: Duration,
-    /// The same, of the steady writer.
+    /// Longest time without an acknowledged write, as seen by the steady writer.
     steady_writer_gap: Duration,
-    /// What clients on the old primary's side were told.
+    /// Results of the clients on the old primary's machine. `None` unless the fault was a network
+    /// partition.
     local_clients: Option<PrimaryHostReport>,
-    /// Promises that were not kept, in words.
+    /// Descriptions of the guarantees that were violated.
     pub violations: Vec<String>,
-    /// From the fault to the first acknowledgement of a row sent after it, where one came.
+    /// Time from the fault to the first acknowledgement of a row sent after the fault. `None` if no
+    /// such row was acknowledged.
     time_to_first_ack: Option<Duration>,
-    /// From the mending to all standbys streaming.
+    /// Time from the start of healing until all standbys stream again.
     rejoin_time: Duration,
     old_primary: String,
     new_primary: Option<String>,
     fencing_proof: Option<String>,
     rows: WriteCounts,
-    /// What is in the table.
+    /// Result of comparing the table's rows with the responses that the writer received.
     pub verdict: TableVerdict,
-    /// What the writer met most often.
+    /// The writer's most frequent error, or `None` if it had no errors.
     pub most_frequent_error: Option<String>,
 }
 
 impl FailoverRun {
-    /// Rows that are there and must not be, or twice.
+    /// Returns the number of rows that are duplicated, or were stored although they were rejected.
     pub fn wrong_row_count(&self) -> usize {
         self.verdict.twice.len() + self.verdict.refused_but_there.len()
     }
 
-    /// Rows that were acknowledged to any client and are not there.
+    /// Returns the number of rows that were acknowledged to any client but are missing.
     pub fn lost_row_count(&self) -> usize {
         self.verdict.lost.len()
             + self.local_clients.as_ref().map_or(0, |side| side.verdict.lost.len())
     }
 
-    /// For programs.
     pub fn to_json(&self) -> Value {
         json!({
             "resumed": self.resumed,
@@ -87,7 +92,7 @@ impl FailoverRun {
     }
 }
 
-/// Does it once. The lab is well before and after.
+/// Performs one run of the benchmark. The lab is healthy both before and after the run.
 pub async fn measure_failover(
     lab: &mut Lab,
     admin: &Client,
@@ -134,15 +139,16 @@ pub async fn measure_failover(
         (None, Some(node)) => args.fault.inject_with_coordinator(lab, primary, node)?,
         (None, None) => args.fault.inject(lab, primary).await?,
     }
-    // From the fault on: fifty logins a second to each host would keep a small machine busy.
+    // Start the prober only after the fault, because fifty logins per second to each host would
+    // load a small machine.
     let prober = args
         .fault
         .needs_prober()
         .then(|| Prober::start(access.clone(), probed.clone(), ClientTiming::PROBE));
     let elsewhere = args.fault.changes_primary().then_some(old);
     let first = wait_for_first_ack(&writer, fault, elsewhere).await;
-    // The steady writer is served again later than the prober, so the prober can stop here. Its gap
-    // is measured up to now: a request that still hangs at a dead host does not count.
+    // The steady writer recovers later than the prober, so the prober can stop here. Its gap is
+    // measured up to now, so that a request that still hangs on a dead host does not count.
     let ended = Instant::now();
     let probes = match prober {
         Some(prober) => Some((prober.stop().await, ended)),
@@ -161,7 +167,7 @@ pub async fn measure_failover(
         .await
         .or_internal(|| "cannot read the rows back".to_owned())?;
     let operation = operator.latest_operation().await.filter(|one| one.id > before);
-    // Best effort: the next run has a table of its own.
+    // Errors are ignored, because the next run uses a new table.
     let _ = table.drop(&access, RUN_TIMEOUT).await;
     let local_clients = match local_clients {
         Some(local_clients) => Some(local_clients.close(fault, operation.as_ref()).await?),
@@ -209,13 +215,14 @@ pub async fn measure_failover(
     })
 }
 
-/// What an operation says that it loses at most; nothing of the kind is no loss at all.
+/// Returns the data loss bound that the failover operation reports, or zero if it reports none.
 fn reported_loss_bound(operation: Option<&v1::Operation>) -> Duration {
     let loss = operation.and_then(|one| one.loss).and_then(|loss| loss.ms);
     loss.map_or(Duration::ZERO, Duration::from_millis)
 }
 
-/// What a mode promises of acknowledged rows.
+/// Checks the rows of a run against the durability guarantees of the replication mode, and collects
+/// the violations.
 struct DurabilityChecker {
     mode: ReplicationMode,
     loss_bound: Duration,
@@ -223,7 +230,8 @@ struct DurabilityChecker {
 }
 
 impl DurabilityChecker {
-    /// Holds one table against it; `span` is the time of which rows are lost.
+    /// Records the violations found in one table. `span` is the time between the first and the last
+    /// lost row.
     fn check(&mut self, verdict: &TableVerdict, span: Duration) {
         let wrong = verdict.twice.len() + verdict.refused_but_there.len();
         if wrong > 0 {
@@ -253,14 +261,16 @@ async fn warm_up(writer: &Writer, undisturbed: Option<Duration>) -> CliResult {
     writer.acked_since(begun, RUN_TIMEOUT).await.ok_or_else(|| {
         CliError::unreachable("cannot measure").because("no row was acknowledged before the fault")
     })?;
-    // After a fixed wait, each fault would strike at the same phase of the agents' timers.
+    // Randomize the wait. Otherwise every fault would strike at the same phase of the agents'
+    // timers.
     let wait =
         undisturbed.map_or(WARM_UP_TIME, |least| least.mul_f64(1.0 + rand::random::<f64>() / 2.0));
     tokio::time::sleep(wait).await;
     Ok(())
 }
 
-/// When the first row that was sent after the fault was acknowledged, by another host than `not`.
+/// Waits until a host other than `not` acknowledges a row sent after the fault, and returns that
+/// time. Returns `None` on timeout.
 async fn wait_for_first_ack(
     writer: &Writer,
     fault: Instant,

@@ -1,8 +1,9 @@
-//! `bench fleet`: many services at once, each with three played agents. It measures what they cost the
-//! nodes while nothing happens, how long a lost primary is away, and how long those of a silent zone are.
+//! `regent bench fleet`: runs many services at once, each with three simulated agents. It measures
+//! the idle load on the coordinators, the time to replace one lost primary, and the time to replace
+//! all primaries of an unreachable zone.
 //!
-//! The agents are played in this process: they speak the real protocol over connections of their own, and
-//! have no database. So the figures are those of the nodes alone.
+//! The simulated agents run in this process. They use the real protocol over their own connections
+//! but have no database, so the figures describe only the coordinators.
 
 mod simulation;
 
@@ -25,9 +26,11 @@ use crate::render::progress;
 use crate::render::table::TextTable;
 use simulation::{CoordinatorLossResult, SimulatedFleet, ZoneLoss};
 
-/// Open files beside the connection of each agent with each node.
+/// Number of file descriptors to reserve in addition to the connections between agents and
+/// coordinators.
 const SPARE_FILES: usize = 256;
-/// What begins together is over after this long, and the fleet rests.
+/// Time to wait after the services have started, so that the agents are idle when the measurement
+/// begins.
 const IDLE_SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Options of `bench fleet`.
@@ -60,28 +63,29 @@ pub struct Args {
     pub spare_leader: bool,
 }
 
-/// What a fleet of one size costs.
+/// Measurements for one fleet size.
 struct FleetMeasurement {
     services: usize,
     startup_time: Duration,
     seconds: f64,
     usage_before: Vec<(u64, ResourceUsage)>,
     usage_after: Vec<(u64, ResourceUsage)>,
-    /// The processor time of the played agents, which is no part of the nodes' cost.
+    /// CPU time used by the simulated agents, in milliseconds. It is not included in the
+    /// coordinators' CPU time.
     simulated_cpu_ms: u64,
     failover_times: Latencies,
-    /// The agents that rested at the end of the measurement.
+    /// Number of agents that were in idle polling at the end of the measurement.
     idle_agents: usize,
     entries_per_s: Option<f64>,
 }
 
 impl FleetMeasurement {
-    /// Milliseconds of processor time that all nodes use in a second.
+    /// Returns the CPU time that all coordinators together used per second, in milliseconds.
     fn cpu_ms_per_second(&self) -> f64 {
         (cpu_ms(&self.usage_before, &self.usage_after) / self.seconds * 10.0).round() / 10.0
     }
 
-    /// Failovers at that quantile, in milliseconds.
+    /// Returns the failover time at `quantile`, in milliseconds.
     fn failover_time_ms(&self, quantile: f64) -> f64 {
         micros_to_ms(self.failover_times.value_at_quantile(quantile))
     }
@@ -103,7 +107,7 @@ impl FleetMeasurement {
     }
 }
 
-/// A measurement under way.
+/// State of a running fleet benchmark.
 struct FleetBenchmark<'a> {
     context: &'a CommandContext,
     target: &'a BenchTarget,
@@ -125,7 +129,7 @@ impl FleetBenchmark<'_> {
         failovers: usize,
     ) -> CliResult<FleetMeasurement> {
         let files = services * simulation::AGENTS_PER_SERVICE * self.lab.nodes.len() + SPARE_FILES;
-        // A connection that is replaced stays open for a moment.
+        // Request twice the limit, because a replaced connection stays open for a moment.
         let limit = regent_rpc::files::raise_limit(2 * files as u64);
         if limit < files {
             let why = format!(
@@ -182,7 +186,8 @@ impl ZoneLoss {
         self.primaries as u64 - self.failover_times.len()
     }
 
-    /// The time until that share of the primaries was replaced, in milliseconds, if all of them were.
+    /// Returns the time until the fraction `quantile` of the zone's primaries was replaced, in
+    /// milliseconds. Returns `None` if the zone had no primary, or if some were not replaced.
     fn failover_time_ms(&self, quantile: f64) -> Option<f64> {
         (self.primaries > 0 && self.unreplaced_primaries() == 0)
             .then(|| micros_to_ms(self.failover_times.value_at_quantile(quantile)))
@@ -264,7 +269,7 @@ fn render_table(rows: &[FleetMeasurement]) -> String {
     table.to_string()
 }
 
-/// Runs it.
+/// Runs the fleet benchmark and prints its report.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = CommonArgs {
         clients: 0,
@@ -311,7 +316,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
         fleet.print_progress("making one zone stop responding");
         CliResult::Ok(fleet.simulation.fail_zone().await)
     };
-    // A fleet that is too large for the machine must not cost the rows of the smaller ones.
+    // Print the results of the smaller fleets even if a larger fleet overloads the machine.
     let measured = measured.await;
     fleet.bar.finish_and_clear();
     let zone = measured.as_ref().ok();

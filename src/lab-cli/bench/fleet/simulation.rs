@@ -1,4 +1,5 @@
-//! The played agents of a fleet.
+//! Simulates the services and agents of the fleet benchmark, and injects the loss of a primary, a
+//! coordinator or a zone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,27 +27,31 @@ use crate::connect::error_from_call;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::from_lab_error;
 
-/// Agents of a service.
 pub const AGENTS_PER_SERVICE: usize = 3;
-/// Services that begin together.
+/// Number of services that may be starting at the same time.
 const MAX_STARTING_SERVICES: usize = 16;
-/// No service is declared while more agents are awake than this, less one for each [`RESTING_PER_AWAKE`]
-/// agents. Here they share the nodes' processors, and a start costs as much as a minute of rest.
+/// Starting the next service is delayed while more agents than this are active (not in idle
+/// polling). The limit drops by one for every `IDLE_AGENTS_PER_ACTIVE` agents in the fleet.
+/// Simulated agents share CPUs with the coordinators, and one start costs as much as a minute of
+/// idle polling.
 const MAX_ACTIVE_AGENTS: usize = 100;
 const IDLE_AGENTS_PER_ACTIVE: usize = 40;
 const MIN_ACTIVE_AGENT_LIMIT: usize = 30;
-/// The zone that falls silent. It has the last name, so no earlier failover has moved a primary there.
+/// Index of the zone that the benchmark makes unreachable. Its name sorts last, so no earlier
+/// failover has moved a primary there.
 const FAILING_ZONE: usize = AGENTS_PER_SERVICE - 1;
-/// How long the services outside that zone are watched at least: until their sync sets have changed.
+/// Minimum time for which the services with a primary in other zones are observed after the zone
+/// failure. It is long enough for their synchronous standbys to change.
 const ZONE_FAILURE_OBSERVATION_TIME: Duration = Duration::from_secs(5);
-/// An agent that has lost its node is awake by then.
+/// Time within which an agent leaves idle polling after it loses its coordinator. Also used as the
+/// delay between retries.
 const WAKE_UP_TIME: Duration = Duration::from_secs(1);
-/// How long a service may take to get a primary.
+/// Maximum time that a service may take to get a primary.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a failover the lost instance comes back, and has so long until the next one.
+/// Time that the restarted instance gets to rejoin before the next failover.
 const REJOIN_TIME: Duration = Duration::from_millis(500);
 
-/// One service.
+/// A service whose agents are simulated in this process.
 struct SimulatedService {
     name: ServiceName,
     shared: Arc<SimulatedServiceState>,
@@ -58,7 +63,8 @@ impl SimulatedService {
         self.instances.iter().position(|(one, ..)| one.is_writable())
     }
 
-    /// Waits for a primary other than `former`.
+    /// Waits until the service has a primary other than `former`, and returns the time that this
+    /// took.
     async fn wait_for_primary(&self, former: Option<usize>) -> CliResult<Duration> {
         let begun = Instant::now();
         while self.primary().is_none_or(|at| Some(at) == former) {
@@ -75,25 +81,26 @@ impl SimulatedService {
     }
 }
 
-/// What followed the silence of a zone.
+/// Measurements taken after a zone became unreachable.
 pub struct ZoneLoss {
-    /// The primaries that were in it.
+    /// Number of primaries that were in the failed zone.
     pub primaries: usize,
-    /// For each one that was replaced: the time until the route to its successor was open.
+    /// For each replaced primary, the time until clients were routed to its successor.
     pub failover_times: Latencies,
-    /// The services that changed or lost a primary outside the zone.
+    /// Number of services whose primary was in another zone but changed or was lost anyway.
     pub disturbed_services: usize,
 }
 
-/// What followed the loss of a node.
+/// Measurements taken after a coordinator was killed.
 pub struct CoordinatorLossResult {
-    /// When all agents rested again.
+    /// Time until all agents returned to idle polling, or `None` if some did not.
     pub idle_after: Option<Duration>,
-    /// The services that changed or lost their primary.
+    /// Number of services whose primary changed or was lost.
     pub disturbed_services: usize,
 }
 
-/// Nodes that share their processors with a fleet are slow at times, and a repetition changes nothing.
+/// Declares a service, and retries after transient errors. Coordinators that share their CPUs with
+/// a fleet are sometimes slow, and the request is idempotent.
 async fn declare(client: &Client, spec: &ServiceSpec) -> CliResult {
     use CallErrorKind::{Invalid, NotAllowed, Refused};
     let is_final = |kind| matches!(kind, Invalid | NotAllowed | Refused);
@@ -109,7 +116,8 @@ async fn declare(client: &Client, spec: &ServiceSpec) -> CliResult {
     }
 }
 
-/// The nodes refuse the removal until the service's lease has lapsed. A new leader begins that wait again.
+/// Deletes a service, and retries because the coordinators refuse the deletion until the service's
+/// lease has expired. A new Raft leader restarts that wait.
 async fn remove(client: &Client, name: &ServiceName) -> CliResult {
     let is_final = |kind| matches!(kind, CallErrorKind::Invalid | CallErrorKind::NotAllowed);
     let until = Instant::now() + PRIMARY_TIMEOUT;
@@ -126,9 +134,9 @@ async fn remove(client: &Client, name: &ServiceName) -> CliResult {
     }
 }
 
-/// All of them.
+/// All simulated services of the benchmark, with the tasks that run their agents.
 pub struct SimulatedFleet {
-    /// What their names begin with: another run has other services.
+    /// Random prefix of the service names, so that separate runs use different services.
     name_prefix: String,
     services: BTreeMap<usize, SimulatedService>,
     tasks: JoinSet<()>,
@@ -136,7 +144,7 @@ pub struct SimulatedFleet {
 }
 
 impl SimulatedFleet {
-    /// No service yet.
+    /// Creates a fleet without services.
     pub fn new() -> Self {
         let run: u32 = rand::random();
         Self {
@@ -194,7 +202,8 @@ impl SimulatedFleet {
                 simulated.instances.push((one, client, handle));
             }
             self.services.insert(at, simulated);
-            // Those that began before have had time: few wait for their first primary at once.
+            // Wait for an earlier service, so that only a few services lack their first primary at
+            // any time.
             if let Some(before) =
                 at.checked_sub(MAX_STARTING_SERVICES).and_then(|at| self.services.get(&at))
             {
@@ -208,7 +217,8 @@ impl SimulatedFleet {
         Ok(())
     }
 
-    /// Waits until few agents are awake, for a second at most. Nodes of an older release let none rest.
+    /// Waits for at most a second until few agents are active. Does not wait if no agent is idle,
+    /// because coordinators of older releases never allow idle polling.
     async fn throttle_startup(&self) {
         let agents = self.services.len() * AGENTS_PER_SERVICE;
         let awake = MAX_ACTIVE_AGENTS
@@ -221,7 +231,8 @@ impl SimulatedFleet {
         }
     }
 
-    /// Waits until all agents rest. `None`: they do not within a minute, as with nodes of an older release.
+    /// Waits until all agents are in idle polling, and returns the time that this took. Returns
+    /// `None` after a minute, which happens with coordinators of older releases.
     pub async fn wait_until_idle(&self) -> Option<Duration> {
         let begun = Instant::now();
         while self.idle_agent_count() < self.services.len() * AGENTS_PER_SERVICE {
@@ -233,7 +244,8 @@ impl SimulatedFleet {
         Some(begun.elapsed())
     }
 
-    /// Kills a node, and waits until its agents rest at the others.
+    /// Kills a coordinator, and waits until its agents have returned to idle polling on the other
+    /// coordinators.
     pub async fn kill_coordinator(&self, node: &LabNode) -> CliResult<CoordinatorLossResult> {
         let before: Vec<_> = self.services.values().map(|it| it.shared.routed_primary()).collect();
         let (begun, killed) = (Instant::now(), regent_lab::signal(node, ProcessSignal::Kill));
@@ -247,18 +259,19 @@ impl SimulatedFleet {
         Ok(CoordinatorLossResult { idle_after, disturbed_services })
     }
 
-    /// How many agents rest.
+    /// Returns the number of agents that are in idle polling.
     pub fn idle_agent_count(&self) -> usize {
         self.services.values().map(|simulated| simulated.shared.idle_count()).sum()
     }
 
-    /// The number of the newest log entry; `None`: no node has told it.
+    /// Returns the revision of the newest Raft log entry, or `None` if no coordinator reported it.
     pub async fn revision(&self, client: &Client) -> Option<u64> {
         let name = &self.services.get(&0)?.name;
         Some(client.get_service(name, Freshness::Linearizable).await.ok()?.stamp?.revision)
     }
 
-    /// Silences all instances of one zone for good, and waits until its primaries are replaced.
+    /// Makes all instances of one zone permanently unreachable, and waits until the primaries in
+    /// that zone are replaced.
     pub async fn fail_zone(&self) -> ZoneLoss {
         let all = self.services.values().map(|it| (it, it.shared.routed_primary()));
         let (mut waiting, others): (Vec<_>, Vec<_>) =
@@ -281,7 +294,7 @@ impl SimulatedFleet {
         ZoneLoss { primaries, failover_times, disturbed_services: disturbed.count() }
     }
 
-    /// Ends all agents, and removes the services.
+    /// Stops all simulated agents, and deletes their services.
     pub async fn shut_down(mut self, client: &Client) -> CliResult {
         self.tasks.shutdown().await;
         for simulated in self.services.values() {
@@ -290,7 +303,8 @@ impl SimulatedFleet {
         Ok(())
     }
 
-    /// Loses the host of a primary. Returns how long it took until another instance takes writes.
+    /// Simulates the loss of a primary's host, and returns the time until another instance accepts
+    /// writes.
     pub async fn fail_primary(&mut self) -> CliResult<Duration> {
         let mut outside =
             (0..self.services.len()).filter(|at| at % AGENTS_PER_SERVICE != FAILING_ZONE).cycle();
@@ -321,7 +335,7 @@ impl SimulatedFleet {
     }
 }
 
-/// An agent's own connections, with a certificate of its own.
+/// Issues a certificate for one simulated agent, and returns a client that has its own connections.
 async fn agent_client(lab: &Lab, name: String) -> CliResult<Client> {
     let request = pki::CertificateRequest {
         force: true,

@@ -1,4 +1,5 @@
-//! When nodes applied the entries that close and open the routes: in their logs, by the machine's clock.
+//! Reads the coordinators' log files to find out when the write route was closed and reopened. The
+//! timestamps come from this machine's wall clock.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -8,28 +9,31 @@ use std::time::{Duration, Instant, SystemTime};
 use jiff::Timestamp;
 use regent_lab::Lab;
 
-/// What the line says.
+/// Text of the log line that a coordinator writes when the write route opens.
 const ROUTE_OPENED_MESSAGE: &str = "writes are routed ";
 const ROUTE_CLOSED_MESSAGE: &str = "writes are routed nowhere ";
 
-/// The logs of a lab's nodes from some place on.
+/// The log files of a lab's coordinators, each with the offset from which to read.
 pub struct CoordinatorLogs {
     files: Vec<(PathBuf, u64)>,
-    /// One moment by both clocks.
+    /// The same moment on the wall clock and on the monotonic clock, used to convert log
+    /// timestamps.
     clock_reference: (SystemTime, Instant),
 }
 
-/// What happened to the routes since, at the node that was first.
+/// The earliest times at which any coordinator logged the closing and the reopening of the write
+/// route.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RouteChangeTimes {
-    /// The routes were closed: no instance takes writes.
+    /// Time at which the write route was closed, or `None` if no complete route change was logged.
     pub closed: Option<Instant>,
-    /// The routes were opened: an instance takes writes again.
+    /// Time at which the write route was reopened, or `None` if no complete route change was
+    /// logged.
     pub opened: Option<Instant>,
 }
 
 impl CoordinatorLogs {
-    /// From here on.
+    /// Records the current end of each log file, so that only later lines are read.
     pub fn from_current_end(lab: &Lab) -> Self {
         let files = lab.nodes.iter().map(|node| {
             let length = std::fs::metadata(&node.log).map_or(0, |meta| meta.len());
@@ -38,7 +42,7 @@ impl CoordinatorLogs {
         Self { files: files.collect(), clock_reference: (SystemTime::now(), Instant::now()) }
     }
 
-    /// What they say by now.
+    /// Scans the new log lines for the first closing and reopening of the write route.
     pub fn route_change_times(&self) -> RouteChangeTimes {
         let mut applied = RouteChangeTimes::default();
         for (path, from) in &self.files {

@@ -1,11 +1,12 @@
-//! `bench routes`: the primary of a lab is changed again and again. It measures two times: from the
-//! entry that opens the routes to the first new session at the new primary, and from the entry that
-//! closes them to the end of an old session.
+//! `regent bench routes`: repeatedly changes the primary of a lab and measures how fast clients
+//! follow. One time runs from the Raft log entry that opens the write route to the first new
+//! session on the new primary. The other runs from the entry that closes the route to the end of an
+//! old session.
 //!
-//! The time of an entry is when the first node applied it, by its log. While no instance takes
-//! writes, a new session is tried each millisecond, through the proxy at `--address`. With
-//! `--watchers`, watches of routes are used instead, and the last one that knows the new primary is
-//! measured.
+//! An entry's time is when the first coordinator applied it, according to that coordinator's log
+//! file. While no instance accepts writes, a new session is attempted every millisecond through the
+//! proxy at `--address`. With `--watchers`, the benchmark instead measures when the last route
+//! watcher learns of the new primary.
 
 mod log_times;
 mod probe;
@@ -61,7 +62,7 @@ pub struct Args {
     pub fault: FailoverFault,
 }
 
-/// Runs it.
+/// Runs the routes benchmark and prints its report.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if !matches!(
         args.fault,

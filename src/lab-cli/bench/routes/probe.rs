@@ -1,4 +1,5 @@
-//! Sessions through a proxy: new ones while no instance takes writes, and one that is open.
+//! Probes a proxy with TCP sessions. New sessions show when the new primary becomes reachable, and
+//! one idle session shows when the proxy disconnects the old primary's clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,17 +10,19 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-/// Asks PostgreSQL whether it speaks TLS. This is the shortest question that the server answers
-/// itself, and that no proxy answers for it.
+/// PostgreSQL's `SSLRequest` message. It is the shortest request that the server answers itself and
+/// that no proxy answers on its behalf.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// A client's own patience.
+/// Timeout for one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two new sessions while no instance takes writes. Most of them are refused at once then.
+/// Interval between connection attempts while no instance accepts writes. Most attempts are then
+/// refused immediately.
 const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(1);
-/// Between two new sessions at other times: each costs the server a process.
+/// Interval between connection attempts at other times. It is longer because each session costs the
+/// server a process.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A session that a server has answered on.
+/// Connects to `address`, and returns the stream once a PostgreSQL server has responded on it.
 pub async fn open(address: &str) -> std::io::Result<TcpStream> {
     let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
     let opened = async {
@@ -32,7 +35,7 @@ pub async fn open(address: &str) -> std::io::Result<TcpStream> {
     tokio::time::timeout(CONNECT_TIMEOUT, opened).await.map_err(late)?
 }
 
-/// Returns when an unused session ended.
+/// Spawns a task that returns the time at which the idle session ends.
 pub fn watch_for_disconnect(mut stream: TcpStream) -> JoinHandle<Instant> {
     tokio::spawn(async move {
         let mut byte = [0];
@@ -42,7 +45,7 @@ pub fn watch_for_disconnect(mut stream: TcpStream) -> JoinHandle<Instant> {
     })
 }
 
-/// New sessions, one after the other without waiting for the one before.
+/// Opens new sessions at a fixed interval, without waiting for earlier attempts to finish.
 pub struct ProxyProber {
     use_fast_interval: Arc<AtomicBool>,
     response_times: Arc<Mutex<Vec<Instant>>>,
@@ -50,7 +53,7 @@ pub struct ProxyProber {
 }
 
 impl ProxyProber {
-    /// Begins.
+    /// Starts to probe `address` at the slow interval.
     pub fn start(address: String) -> Self {
         let (use_fast_interval, response_times) =
             (Arc::new(AtomicBool::new(false)), Arc::default());
@@ -77,12 +80,12 @@ impl ProxyProber {
         Self { use_fast_interval, response_times, task }
     }
 
-    /// How often it asks.
+    /// Selects the fast probe interval if the argument is true, and the slow interval otherwise.
     pub fn set_fast_probing(&self, dense: bool) {
         self.use_fast_interval.store(dense, Ordering::Relaxed);
     }
 
-    /// The first answer after `since`.
+    /// Returns the time of the first server response after `since`, if any.
     pub fn first_response_after(&self, since: Instant) -> Option<Instant> {
         self.response_times.lock().iter().copied().filter(|at| *at > since).min()
     }

@@ -1,4 +1,5 @@
-//! One flip of the routes.
+//! Changes the primary once, and measures how fast the proxy or the watchers follow the write
+//! route.
 
 use std::time::{Duration, Instant};
 
@@ -18,26 +19,29 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 use crate::lab::from_lab_error;
 
-/// A flip that takes longer has failed.
+/// A route change that takes longer than this counts as failed.
 const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The last line of a log may be on its way.
+/// Delay before the coordinators' logs are read, because their last line may not have been written
+/// yet.
 const LOG_FLUSH_DELAY: Duration = Duration::from_millis(300);
-/// A session that is open for so long after the routes closed is not cut.
+/// Maximum time to wait for the session on the old primary to be disconnected after the route
+/// change.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long it took.
+/// Timings of one change of the write route.
 pub struct RouteChangeTiming {
-    /// From the opening to the first session, or to the last watch.
+    /// Time from the opening of the route to the first new session, or until the last watcher was
+    /// notified.
     pub time_to_follow: Duration,
-    /// From the closing to the end of the old session.
+    /// Time from the closing of the route to the end of the old session. `None` if no proxy is
+    /// measured.
     pub time_to_disconnect: Option<Duration>,
-    /// From the closing to the opening.
+    /// Time from the closing of the route to its reopening.
     closed_for: Duration,
     old_primary: String,
 }
 
 impl RouteChangeTiming {
-    /// For programs.
     pub fn to_json(&self) -> Value {
         let us = |time: Duration| micros_to_ms(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
         json!({
@@ -49,7 +53,7 @@ impl RouteChangeTiming {
     }
 }
 
-/// Flip after flip.
+/// State that the benchmark keeps across a series of route changes.
 pub struct RouteBenchmark<'a> {
     lab: Lab,
     args: &'a Args,
@@ -57,10 +61,10 @@ pub struct RouteBenchmark<'a> {
 }
 
 impl<'a> RouteBenchmark<'a> {
-    /// Watches begin.
+    /// Waits until the lab is healthy, and starts the route watchers.
     ///
     /// # Errors
-    /// They are not served.
+    /// The lab is unhealthy, or some watchers get no response.
     pub async fn begin(context: &CommandContext, lab: Lab, args: &'a Args) -> CliResult<Self> {
         or_unhealthy_error(
             wait_redundant(&lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(Into::into),
@@ -78,10 +82,11 @@ impl<'a> RouteBenchmark<'a> {
         Ok(Self { lab, args, watchers })
     }
 
-    /// Once; the inner error is why it was none.
+    /// Changes the primary once and returns the timings. The inner error explains why the change
+    /// could not be measured.
     ///
     /// # Errors
-    /// The lab is not well, or the primary cannot be changed.
+    /// The lab is unhealthy, or the primary cannot be changed.
     pub async fn measure_change(&mut self) -> CliResult<Result<RouteChangeTiming, String>> {
         let view = or_unhealthy_error(
             wait_redundant(&self.lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(Into::into),
@@ -137,7 +142,8 @@ impl<'a> RouteBenchmark<'a> {
         }))
     }
 
-    /// Waits until the routes are open again, and until a new session or all watches have moved.
+    /// Waits until the write route has reopened, and until a new session succeeds or all watchers
+    /// know the new primary.
     async fn wait_for_new_route(
         &self,
         logs: &CoordinatorLogs,
@@ -176,7 +182,7 @@ fn or_unhealthy_error<T>(result: Result<T, regent_lab::LabError>) -> CliResult<T
     result.map_err(|error| from_lab_error("the lab is not healthy", error))
 }
 
-/// The first success within that time.
+/// Retries an operation until it succeeds. Returns `None` if it still fails after `limit`.
 async fn retry_within<T, F>(limit: Duration, mut attempt: impl FnMut() -> F) -> Option<T>
 where
     F: Future<Output = std::io::Result<T>>,

@@ -1,4 +1,4 @@
-//! Watches of routes: when each was told which instance takes writes.
+//! Runs many route watchers, and records when each learns which instance accepts writes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,28 +11,29 @@ use tonic::transport::Channel;
 
 use crate::error::{CliError, CliResult};
 
-/// How long all of them may take to begin.
+/// Maximum time for all watchers to receive their first route.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a watch was told last, and when.
+/// The latest write route that a watcher received, with the time of its arrival.
 #[derive(Clone, Debug, Default)]
 struct LastSeenRoute {
-    /// The instance that takes writes.
+    /// Name of the instance that accepts writes, or `None` if there is none.
     write: Option<String>,
     received_at: Option<Instant>,
 }
 
-/// Watches that go on for as long as this is here.
+/// A set of route watchers, which run until this value is dropped.
 pub struct RouteWatchers {
     last_routes: Arc<Mutex<Vec<LastSeenRoute>>>,
     _tasks: JoinSet<()>,
 }
 
 impl RouteWatchers {
-    /// `count` watches spread over `channels`. Returns when each knows which instance takes writes.
+    /// Starts `count` watchers, spread over `channels`, and waits until each knows which instance
+    /// accepts writes.
     ///
     /// # Errors
-    /// Some are not served.
+    /// Some watchers get no response in time.
     pub async fn begin(service: &str, channels: &[Channel], count: usize) -> CliResult<Self> {
         let last_routes = Arc::new(Mutex::new(vec![LastSeenRoute::default(); count]));
         let mut tasks = JoinSet::new();
@@ -60,12 +61,13 @@ impl RouteWatchers {
         self.last_routes.lock().iter().all(is)
     }
 
-    /// Whether any watch knows that no instance takes writes.
+    /// True if at least one watcher currently sees no instance that accepts writes.
     pub fn any_closed(&self) -> bool {
         self.last_routes.lock().iter().any(|last| last.write.is_none())
     }
 
-    /// When the last watch was told of another primary than `old`; `None`: not all were.
+    /// Returns the time at which the last watcher learned of a primary other than `old`, or `None`
+    /// if some watchers have not yet.
     pub fn all_moved_from(&self, old: &str) -> Option<Instant> {
         let last = self.last_routes.lock();
         let moved = |last: &LastSeenRoute| last.write.as_ref().is_some_and(|to| to != old);

@@ -1,7 +1,7 @@
-//! What a node counts and measures, as Prometheus scrapes it.
+//! The coordinator's Prometheus metrics.
 //!
-//! `table` declares every metric, `types` is what they are made of. Whatever is written on the
-//! way of a request costs an atomic addition: labels are looked up when the node starts.
+//! `table` declares every metric, and `types` defines the metric and label types. Labels on the
+//! request path are resolved at startup, so an update costs only an atomic addition.
 
 mod renamed;
 mod table;

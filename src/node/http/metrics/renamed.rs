@@ -1,8 +1,9 @@
-//! The new names of the metrics whose declared names break Prometheus' conventions.
+//! Maps metric names that break Prometheus naming conventions to their replacements.
 
 use regent_rpc::metrics::MetricReplacement;
 
-/// What replaces a metric of the table; `None`: its name is good.
+/// Returns the replacement for a declared metric name, or `None` if the name already follows the
+/// conventions.
 pub(crate) fn successor(old: &str) -> Option<MetricReplacement> {
     let name = match old {
         "regent_wal_appends_count" => "regent_raft_log_appends",

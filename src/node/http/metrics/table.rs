@@ -1,9 +1,8 @@
-//! Every metric of a node, declared once: the struct that is written to, the registry that is
-//! scraped and the table that documentation is checked against come from the same lines.
+//! Declares every coordinator metric once. The same lines generate the `Metrics` struct, the
+//! registry, and the table against which the documentation is checked.
 //!
-//! Names are `regent_<subsystem>_<name>_<unit>` (counters get `_total` behind that, as OpenMetrics
-//! wants). A metric that nothing feeds does not belong here: a figure that stays at zero is a lie, and
-//! a test of whole nodes finds it.
+//! Names are `regent_<subsystem>_<name>_<unit>`, and counters also get `_total`. Do not declare a
+//! metric that nothing updates: a constant zero is misleading, and an integration test detects it.
 
 use std::fmt::Write as _;
 
@@ -28,15 +27,15 @@ pub struct MetricRow {
     pub name: &'static str,
     /// `gauge`, `counter` or `histogram`.
     pub kind: &'static str,
-    /// Last part of the name.
+    /// Unit of the metric, which is also the last part of its name.
     pub unit: &'static str,
-    /// What it says.
+    /// Help text of the metric.
     pub help: &'static str,
 }
 
 macro_rules! metrics {
     ($($field:ident: $kind:ty = $stem:literal, $unit:literal, $help:literal;)*) => {
-        /// The metrics themselves; cheap to write to from anywhere.
+        /// All metrics of a coordinator. They are cheap to update from any thread.
         pub struct Metrics {
             $(#[doc = $help] pub $field: $kind,)*
             registry: Registry,
@@ -52,7 +51,7 @@ macro_rules! metrics {
         },)*];
 
         impl Metrics {
-            /// All metrics at zero, registered.
+            /// Creates and registers all metrics, with values of zero.
             pub fn new() -> Self {
                 let mut registry = Registry::with_prefix("regent");
                 $(
@@ -290,8 +289,8 @@ impl std::fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// Shows every known label at zero: a rate over a counter that appears with its first event
-    /// misses that event.
+    /// Creates every known series at zero. Otherwise a rate over a counter would miss the counter's
+    /// first event.
     fn init_series(&self) {
         let version = regent_rpc::release::version();
         self.build.get_or_create(&BuildLabel { version }).set(1);
@@ -326,17 +325,19 @@ impl Metrics {
         self.before_scrape.lock().push(Box::new(fill));
     }
 
-    /// The OpenMetrics text, with the declared names. A scrape adds those of `renamed.rs`.
+    /// Renders the OpenMetrics text with the declared names. A scrape then adds the names from
+    /// `renamed.rs`.
     pub fn render(&self) -> String {
-        // One scrape at a time: a fill empties families, and a concurrent page would lack their series.
+        // Serialize scrapes, because the callbacks clear metric families and a concurrent scrape
+        // would miss their series.
         let fills = self.before_scrape.lock();
         for fill in fills.iter() {
             fill(self);
         }
         let mut text = String::with_capacity(16 * 1024);
         if encode(&mut text, &self.registry).is_err() {
-            // Writing into a String cannot fail; a collector that refuses must not take the page
-            // down with it.
+            // Writing to a `String` cannot fail, so a collector failed. Return an empty but valid
+            // page.
             text.clear();
             let _ = writeln!(text, "# EOF");
         }
@@ -344,7 +345,7 @@ impl Metrics {
     }
 }
 
-/// Every metric a node has, in the order of the declaration.
+/// Returns every metric of a coordinator, in declaration order.
 pub fn metric_table() -> &'static [MetricRow] {
     TABLE
 }

@@ -1,7 +1,7 @@
-//! What metrics are made of: counters, gauges, distributions, and labels from closed sets.
+//! The metric and label types of the coordinator's Prometheus metrics.
 //!
-//! Labels are closed sets of the code, never names that clients choose: a hostile client must not
-//! be able to grow the registry.
+//! Label values come from fixed sets in the code, or from declared names such as services. Callers
+//! cannot choose them freely, so a hostile client cannot grow the registry.
 
 use std::fmt::{self, Debug};
 use std::marker::PhantomData;
@@ -20,48 +20,44 @@ use regent_raft::store::stats::{FLUSH_BOUNDS_US, LogStats};
 use regent_rpc::convert::status::{Refused as Details, rule};
 use tonic::{Code, Status};
 
-/// A number that only rises.
+/// A counter that only increases.
 pub type Counter = RawCounter<u64, AtomicU64>;
-/// A whole number that moves both ways.
+/// An integer gauge.
 pub type Gauge = RawGauge<i64, AtomicI64>;
-/// A fractional number that moves both ways.
+/// A floating-point gauge.
 pub type GaugeF = RawGauge<f64, AtomicU64>;
-/// A distribution.
 pub type Histogram = RawHistogram;
 
-/// One label with values from a closed set of the code.
+/// A single label, `kind`, whose values come from a fixed set in the code.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct KindLabel {
-    /// Which of the set.
     pub kind: &'static str,
 }
 
 /// The labels of an open problem.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct ProblemLabels {
-    /// Its service.
     pub service: String,
-    /// Its code.
+    /// Machine-readable code of the problem.
     pub code: &'static str,
-    /// Its severity.
     pub severity: &'static str,
-    /// The database instance that it is about, if there is just one. Prometheus takes the name `instance`.
+    /// The affected database instance, if there is exactly one. The label is not called `instance`,
+    /// because Prometheus sets that one.
     pub subject: String,
-    /// "true" or "false".
+    /// "true" if the problem is planned, as in a maintenance window, and otherwise "false".
     pub planned: &'static str,
 }
 
 /// The label of a series for one service.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct ServiceLabel {
-    /// Its name.
     pub service: String,
 }
 
 /// The label of a series for one receiver of notifications.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct ReceiverLabel {
-    /// Its name in the nodes' configuration.
+    /// The receiver's name in the coordinators' configuration.
     pub receiver: String,
 }
 
@@ -70,14 +66,14 @@ pub struct ReceiverLabel {
 pub struct RefusalLabels {
     /// The caller's role.
     pub role: &'static str,
-    /// What it tried.
+    /// The permission that the call required.
     pub verb: &'static str,
 }
 
-/// Label of the trusted authorities.
+/// Label that identifies the bundle of trusted CA certificates.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct CaBundleLabel {
-    /// Of the file `tls.ca`, in hex.
+    /// SHA-256 of the file `tls.ca`, in hex.
     pub sha256: String,
 }
 
@@ -88,11 +84,12 @@ pub struct BuildLabel {
     pub version: &'static str,
 }
 
-/// Makes one metric; the types that need buckets differ from those that need nothing.
+/// A metric type that the `metrics!` table can construct. Histograms supply their buckets through
+/// this trait.
 pub(super) trait DeclaredMetric {
-    /// As the table names it.
+    /// The Prometheus metric type: `counter`, `gauge` or `histogram`.
     const KIND: &'static str;
-    /// The metric at zero.
+    /// Creates the metric with a value of zero.
     fn new_metric() -> Self;
 }
 
@@ -117,7 +114,7 @@ impl DeclaredMetric for GaugeF {
 impl DeclaredMetric for Histogram {
     const KIND: &'static str = "histogram";
     fn new_metric() -> Self {
-        // The classes of flushes serve commits and round trips too.
+        // The buckets for fsync times also suit commits and round trips.
         Self::new(FLUSH_BOUNDS_US.map(seconds))
     }
 }
@@ -144,30 +141,30 @@ fn seconds(us: u64) -> f64 {
     us as f64 / 1_000_000.0
 }
 
-/// The values of a label, as an enum.
+/// An enum whose variants are the values of one metric label.
 pub trait LabelEnum: Copy + 'static {
-    /// All of them, in the order of [`Label::place`].
+    /// All label values, indexed by [`LabelEnum::label_index`].
     const ALL: &'static [&'static str];
-    /// Which of [`Label::ALL`].
+    /// Returns this value's index in [`LabelEnum::ALL`].
     fn label_index(self) -> usize;
 }
 
-/// What became of a proposal.
+/// Outcome of a Raft proposal, as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalOutcomeLabel {
-    /// Applied, and it did what it says.
+    /// The entry was applied and took effect.
     Done,
-    /// Applied, and the state machine said no.
+    /// The entry was applied, but the state machine rejected the command.
     Rejected,
-    /// There was no leader, or no quorum confirmed one: the proposal was not done.
+    /// Not proposed, because there was no leader that a quorum had confirmed.
     NoLeader,
-    /// No answer in time: it may still be done.
+    /// Timed out. The entry may still be applied.
     Unknown,
-    /// Too much was under way: it was not done.
+    /// Not proposed, because too many requests were in progress.
     Overloaded,
-    /// The leader's disk does not take writes.
+    /// The leader cannot write to its disk.
     Storage,
-    /// Anything else; the log says what.
+    /// Any other failure. The coordinator's log has the details.
     Failed,
 }
 
@@ -180,7 +177,7 @@ impl LabelEnum for ProposalOutcomeLabel {
 }
 
 impl ProposalOutcomeLabel {
-    /// What `outcome` was.
+    /// Classifies the result of a proposal.
     pub fn of(outcome: &Result<Reply, Status>) -> Self {
         let status = match outcome {
             Ok(Reply::Rejected(_)) => return Self::Rejected,
@@ -197,22 +194,22 @@ impl ProposalOutcomeLabel {
         }
     }
 
-    /// Whether it went through the log.
+    /// True if the entry was committed and applied, even if its command was rejected.
     pub fn is_applied(self) -> bool {
         matches!(self, Self::Done | Self::Rejected)
     }
 }
 
-/// How a call was answered.
+/// Outcome of a client call, as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcomeLabel {
-    /// As asked; of a stream: it was begun.
+    /// The call succeeded, or its stream was opened.
     Ok,
-    /// The caller was told no: wrong, too late, not allowed, too much.
+    /// The call was refused, for example as invalid, outdated, not permitted or over a limit.
     Refused,
-    /// The node could not: no leader, no answer in time, a bug.
+    /// The coordinator could not serve the call: no leader, a timeout or a bug.
     Error,
-    /// The caller went away before there was an answer.
+    /// The caller disconnected before the response.
     Abandoned,
 }
 
@@ -237,7 +234,8 @@ impl From<Code> for CallOutcomeLabel {
     }
 }
 
-/// Counters by the values of one label, looked up once: counting is one addition.
+/// One counter per value of a label. The counters are resolved at startup, so counting is a single
+/// atomic addition.
 #[derive(Debug)]
 pub struct OutcomeCounters<L> {
     family: Family<KindLabel, Counter>,
@@ -253,7 +251,7 @@ impl<L> Clone for OutcomeCounters<L> {
 }
 
 impl<L: LabelEnum> OutcomeCounters<L> {
-    /// Counts one.
+    /// Increments the counter for `label`.
     pub fn inc(&self, label: L) {
         self.counters[label.label_index()].inc();
     }
@@ -278,7 +276,7 @@ impl<L: LabelEnum + Debug> EncodeMetric for OutcomeCounters<L> {
     }
 }
 
-/// A distribution of batch sizes.
+/// Histogram of the number of lease renewals per batch.
 #[derive(Clone, Debug)]
 pub struct RenewalHistogram(Histogram);
 
@@ -292,7 +290,8 @@ impl RenewalHistogram {
 impl DeclaredMetric for RenewalHistogram {
     const KIND: &'static str = "histogram";
     fn new_metric() -> Self {
-        // 1 to 16,384 renewals, by four: beyond an entry's bound of 10,000 there is nothing.
+        // Buckets are powers of four from 1 to 16,384, which covers the limit of 10,000 renewals
+        // per entry.
         Self(Histogram::new((0..8).map(|step| f64::from(1_u32 << (2 * step)))))
     }
 }
@@ -306,13 +305,13 @@ impl EncodeMetric for RenewalHistogram {
     }
 }
 
-/// The log's own distribution of flush times, shown as it was read last: the log counts by itself,
-/// and nothing is observed twice.
+/// Histogram of Raft log fsync times. The Raft log counts these itself, so this type only exports
+/// the latest copy of its counts.
 #[derive(Clone, Debug)]
 pub struct FlushHistogram(Arc<RwLock<LogStats>>);
 
 impl FlushHistogram {
-    /// Shows `figures` from now on.
+    /// Replaces the exported counts with `figures`.
     pub fn set_counts(&self, figures: LogStats) {
         *self.0.write() = figures;
     }
@@ -338,7 +337,7 @@ impl EncodeMetric for FlushHistogram {
     }
 }
 
-/// Shows a number that is counted elsewhere.
+/// Sets a counter to a value that is counted elsewhere.
 pub(crate) fn set_counter(counter: &Counter, value: u64) {
     counter.inner().store(value, Ordering::Relaxed);
 }

@@ -1,6 +1,8 @@
-//! The port at which clients of Redis Sentinel find the primary of a service behind a driver.
+//! A port that speaks the Redis Sentinel discovery protocol, so that Sentinel clients can find the
+//! primary of a driver-managed service.
 //!
-//! It says what the routes say at that moment (S8), to each host that reaches it, and changes nothing.
+//! It is read-only and unauthenticated, and answers from the current routes, so the route freshness
+//! rule (S8) applies.
 
 mod resp;
 mod session;
@@ -25,13 +27,15 @@ use self::session::{SentinelRouteSource, SentinelSession, switch_text};
 use crate::context::NodeContext;
 use crate::routes::NewestTable;
 
-/// The port and its connections. Each client process holds one or two.
+/// File descriptors reserved for the port and its connections. Each client process uses one or two
+/// connections.
 pub const FILE_BUDGET: usize = 1_026;
-/// A subscriber that is further behind is disconnected, and asks again.
+/// A subscriber that falls behind by more messages than this is disconnected, and must query the
+/// primary again.
 const MAX_UNREAD_SWITCHES: usize = 1_024;
 const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(100);
 
-/// Answers for as long as the node runs.
+/// Spawns the tasks that serve the Sentinel port, if one is configured.
 pub(crate) fn spawn_server(context: &Arc<NodeContext>, listener: Option<TcpListener>) {
     let Some(listener) = listener else { return };
     let switches = broadcast::Sender::new(MAX_UNREAD_SWITCHES);
@@ -46,7 +50,7 @@ pub(crate) fn spawn_server(context: &Arc<NodeContext>, listener: Option<TcpListe
 
 struct SentinelServer {
     context: Arc<NodeContext>,
-    /// The services behind drivers, each with the address that was announced last.
+    /// The driver-managed services, each with the primary address that was last announced.
     primaries: Mutex<BTreeMap<ServiceName, Option<String>>>,
     switches: broadcast::Sender<String>,
 }

@@ -1,8 +1,8 @@
-//! The part of Redis's protocol that Sentinel's discovery needs, in its versions 2 and 3.
+//! The subset of the Redis protocol (RESP2 and RESP3) that Sentinel discovery needs.
 
 use std::io::{self, ErrorKind};
 
-/// No command of the discovery is longer.
+/// Maximum size of a command. Discovery commands are all shorter.
 const MAX_COMMAND_BYTES: usize = 4_096;
 
 pub(super) enum RespValue {
@@ -44,7 +44,7 @@ impl RespValue {
     }
 }
 
-/// Takes the first command out of `input`; `None`: it is not whole yet.
+/// Removes and returns the first command in `input`, or returns `None` if it is still incomplete.
 pub(super) fn take_command(input: &mut Vec<u8>) -> io::Result<Option<Vec<String>>> {
     let mut rest = &input[..];
     match parse_command(&mut rest) {

@@ -1,4 +1,4 @@
-//! The answers to one client of Sentinel. This file knows no socket and no clock.
+//! Computes the responses to one Redis Sentinel client, without any I/O or clock.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::resp::text;
 use crate::routes::NewestTable;
 
 const SWITCH_CHANNEL: &str = "+switch-master";
-/// Sentinel has some forty channels.
+/// Maximum number of subscriptions per client. Redis Sentinel has about forty channels.
 const MAX_SUBSCRIPTIONS: usize = 64;
 const NO_MASTER: RespValue = Error("ERR No such master with that name");
 const NO_PRIMARY: RespValue =
@@ -18,7 +18,7 @@ const NO_PRIMARY: RespValue =
 const UNKNOWN_COMMAND: RespValue =
     Error("ERR unknown command; Regent supports only Sentinel's discovery commands");
 
-/// The routes of this node.
+/// Supplies this coordinator's routes to a Sentinel session.
 pub(super) trait SentinelRouteSource {
     fn names(&self) -> Vec<ServiceName>;
     fn routes(&self, name: &ServiceName) -> NewestTable;
@@ -29,7 +29,7 @@ pub(super) trait SentinelRouteSource {
 pub(super) struct SentinelSession {
     pub is_closed: bool,
     is_version_3: bool,
-    /// Whether it is a pattern, and the channel.
+    /// The client's subscriptions, each as (is a pattern, channel name).
     subscriptions: BTreeSet<(bool, String)>,
 }
 
@@ -38,7 +38,7 @@ fn host_and_port(address: &str) -> [&str; 2] {
     [host.trim_matches(['[', ']']), port]
 }
 
-/// The message of `+switch-master`.
+/// Formats the payload of a `+switch-master` message.
 pub(super) fn switch_text(name: &ServiceName, old: &str, new: &str) -> String {
     format!("{name} {}", [old, new].map(host_and_port).concat().join(" "))
 }
@@ -89,7 +89,8 @@ fn discover(verb: &str, name: Option<&String>, source: &dyn SentinelRouteSource)
         ("replicas" | "slaves", routes) => {
             routes.map_or(NO_MASTER, |it| List(it.reads.iter().map(replica).collect()))
         }
-        // A node does not know the others' ports, so clients list all of them.
+        // A coordinator does not know the others' Sentinel ports, so clients must be configured
+        // with all of them.
         ("sentinels", _) => List(Vec::new()),
         _ => UNKNOWN_COMMAND,
     }
@@ -120,7 +121,8 @@ impl SentinelSession {
                 List(vec![text("sentinel"), List(source.names().iter().map(text).collect())])
             }
             ("client", "setname" | "setinfo") => Status("OK"),
-            // A client may still have the password of its former sentinels.
+            // Accept any password, because a client may still send the one for its former
+            // sentinels.
             ("auth", _) => Status("OK"),
             ("quit", _) => {
                 self.is_closed = true;
@@ -155,7 +157,8 @@ impl SentinelSession {
         answers.into_iter().map(push).collect()
     }
 
-    /// The messages for a new primary. A pattern may end in `*`.
+    /// Encodes the `+switch-master` messages for this client's matching subscriptions. A pattern
+    /// may end in `*`.
     pub fn switch_messages(&self, switch: &str) -> String {
         let message = |(is_pattern, name): &(bool, String)| {
             let prefix = name.strip_suffix('*').filter(|_| *is_pattern);

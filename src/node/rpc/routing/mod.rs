@@ -1,7 +1,8 @@
-//! `regent.v1.RoutingService`: where clients of a service are sent.
+//! Implements `regent.v1.RoutingService`, which tells routers and clients which instances of a
+//! service to connect to.
 //!
-//! Every caller that may read services may follow their routes. What a router says that it applied
-//! counts for its own certificate only.
+//! Any caller that may read a service may watch its routes. A router's acknowledgement of a routing
+//! table counts only for the identity in its own TLS certificate.
 
 pub mod watch;
 
@@ -24,7 +25,7 @@ use crate::http::metrics::KindLabel;
 use crate::watch::serve::WatchCall as _;
 use crate::watch::stream::DecodedStream;
 
-/// Serves routes.
+/// The gRPC handler for `RoutingService`.
 pub struct RoutingHandler(pub Arc<NodeContext>);
 
 fn parse_client_locality(client: Option<v1::Locality>) -> Result<Locality, InvalidField> {
@@ -48,7 +49,8 @@ impl RoutingService for RoutingHandler {
         let request = request.into_inner();
         let (service, client) =
             (service_name("service", &request.service)?, parse_client_locality(request.client)?);
-        // No read index: a node that is cut off answers too. It names no primary beyond its belief.
+        // This read skips ReadIndex, so that a partitioned coordinator can answer too. It
+        // advertises a primary only while it has recent evidence that the primary is current.
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let state = self.0.state.read();
         let routes =
@@ -108,7 +110,7 @@ impl RoutingService for RoutingHandler {
         self.0.admit(&request, Permission::ServicesRead, &request.get_ref().service)?;
         let service = service_name("service", &request.get_ref().service)?;
         let (routers, silent_nodes) = self.0.list_routers(&service).await;
-        // Before the state is locked: the age is read from it, too.
+        // Get the age before locking the state, because `age_ms` also reads the state.
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let state = self.0.state.read();
         let routes = self.0.routes.resolve(&state, &service).filter(|it| it.epoch != Epoch::NONE);
@@ -122,7 +124,8 @@ impl RoutingService for RoutingHandler {
 }
 
 impl NodeContext {
-    /// News of `service` is on its way to a follower that uses this protocol.
+    /// Updates the metrics for a route change of `service` that is being pushed to subscribers over
+    /// `protocol`.
     pub fn record_route_push(&self, protocol: &'static str, service: &ServiceName, answers: usize) {
         let pushes = self.metrics.route_pushes.get_or_create_owned(&KindLabel { kind: protocol });
         pushes.inc_by(answers as u64);

@@ -1,5 +1,6 @@
-//! `/regent.v1.RoutingService/Watch`: a table is encoded once for all its followers from one place
-//! (see [`crate::watch::serve`]). Each stream puts its own stamp in front.
+//! Implements `/regent.v1.RoutingService/Watch`. A routing table is encoded once for all
+//! subscribers in the same locality (see [`crate::watch::serve`]), and each stream prepends its own
+//! `Stamp`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,27 +28,29 @@ use crate::routes::encoded::RouteAudience;
 use crate::routes::{NewestTable, RouterRegistration};
 use crate::watch::serve::WatchCall;
 
-/// A watch that has nothing to say tells how old that is this often.
+/// An idle watch sends a bookmark (a message with only a `Stamp`) at this interval, so that the
+/// client knows how fresh its routes are.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The call.
+/// The handler for `/regent.v1.RoutingService/Watch`.
 pub struct WatchRoutesCall(pub Arc<NodeContext>);
 
-/// Encoded `WatchRoutesResponse`s of a watch under way.
+/// The stream of encoded `WatchRoutesResponse` messages for one subscriber.
 pub struct RouteWatchStream {
     context: Arc<NodeContext>,
     audience: Arc<RouteAudience>,
     tables: WatchStream<NewestTable>,
     pushes: Counter,
-    /// The first table was told, which is no news.
+    /// True once the initial routing table has been sent. That table does not count as a push in
+    /// the metrics.
     sent_initial_table: bool,
-    /// An error was the last word.
+    /// True once an error has been sent, which ends the stream.
     ended: bool,
-    /// When anything was said last.
     last_sent_at: Instant,
-    /// Comes before that is too long ago, or earlier: a timer for each message would cost more.
+    /// Fires when the next bookmark is due, or earlier, because resetting the timer for each
+    /// message would cost more.
     bookmark_timer: Pin<Box<Sleep>>,
-    /// A router follows for as long as this is here.
+    /// Keeps the router registered as a subscriber until the stream is dropped.
     _router_registration: Option<RouterRegistration>,
 }
 
@@ -81,7 +84,7 @@ fn start_watch(
     if tables.borrow().is_none() {
         return Err(service_not_found(&service));
     }
-    // Only a router applies routes. Other callers, such as operators, only look on.
+    // Only routers apply routes, so other callers, such as operators, are not registered.
     let is_router = caller.principal.role == AccessRole::Router;
     let following = is_router
         .then(|| context.routers.register(&service, caller.principal.to_string(), router, "watch"));
@@ -112,7 +115,7 @@ impl Stream for RouteWatchStream {
 }
 
 impl RouteWatchStream {
-    /// The next message; an error is the last.
+    /// Polls for the next routing table or bookmark. An error ends the stream.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         match Pin::new(&mut self.tables).poll_next(cx) {
             Poll::Ready(Some(Some(routes))) => {

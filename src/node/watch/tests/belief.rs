@@ -1,4 +1,5 @@
-//! C3: no holder is named that this node's clocks do not believe live.
+//! Tests the bounded staleness rule (C3): a watch reports a lease holder only while this
+//! coordinator's timers show that the lease is still live.
 
 use super::*;
 

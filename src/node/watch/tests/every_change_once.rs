@@ -1,4 +1,5 @@
-//! S12 under random orders: publishing, subscribing, reading a little, leaving, coming back.
+//! Property tests of the ordered watch delivery rule (S12). They randomly interleave publishing,
+//! subscribing, partial reads, disconnecting and resuming.
 
 use super::*;
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! One change to a thousand watchers.
+//! Tests that one change reaches a thousand watchers.
 
 use std::time::Instant;
 

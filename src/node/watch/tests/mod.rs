@@ -1,4 +1,4 @@
-//! Tests of the hub as a whole, over the real state machine.
+//! Tests the watch hub, which distributes changes to watchers, against the real state machine.
 #![allow(clippy::unwrap_used)]
 
 mod belief;

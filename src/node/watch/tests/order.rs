@@ -1,4 +1,5 @@
-//! Snapshots, filters, resuming, endings, bounds.
+//! Tests the basic behaviour of watches: initial snapshots, filters, resumption, termination and
+//! limits.
 
 use super::*;
 use regent_core::command::{ClusterCommand, ElectionCommand};

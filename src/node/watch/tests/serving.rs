@@ -1,4 +1,4 @@
-//! Watches over real connections.
+//! Tests watches over real gRPC connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Watchers that do not read what they are served on joining.
+//! Tests watchers that never read the initial snapshot that they are sent when they subscribe.
 
 use tonic::Code;
 

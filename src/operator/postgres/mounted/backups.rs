@@ -1,4 +1,5 @@
-//! pgBackRest's configuration, and the times of backups.
+//! Generates the backup files in the Secret that pods mount: the pgBackRest configuration and the
+//! list of scheduled backup times.
 
 use jiff::Timestamp;
 
@@ -12,7 +13,8 @@ use crate::postgres::resource::{SECRET_MOUNT_DIR, source};
 const BACKUP_TIMES_FILE: &str = "backup-times";
 
 impl Reconciliation<'_> {
-    /// The lines for one repository. `None`: `open` names a Secret that is missing.
+    /// Returns the pgBackRest configuration lines for one S3 repository. If a required Secret is
+    /// missing or unusable, adds the reason to `open` and returns `None`.
     async fn repository_config(
         &self,
         (field, s3): (&str, &S3),
@@ -54,7 +56,8 @@ impl Reconciliation<'_> {
         }
         let backup = self.spec.backup.clone().unwrap_or_default();
         files.insert(BACKUP_TIMES_FILE, backup.backup_times(Timestamp::now()).unwrap_or_default());
-        // Pods read the file until they are replaced, so it is never removed.
+        // The configuration file is never removed, because existing pods read it until they are
+        // replaced.
         if !self.spec.configures_pgbackrest() {
             return Ok(());
         }

@@ -1,4 +1,5 @@
-//! The steps of the field `source`. No data is ever restored over other data.
+//! Plans the steps for `spec.source`, which initializes a service from a backup or from an external
+//! primary. A restore never overwrites existing data.
 
 use regent_rpc::convert::string_enums::InstanceState::Silent;
 use regent_rpc::pb::v1::begin_cutover_request::Depth;
@@ -8,10 +9,12 @@ use crate::postgres::facts::ReportedServiceState;
 use crate::postgres::resource::Spec;
 use crate::postgres::resource::source::{FromBackup, Takeover};
 
-/// The cause of a failed restore may be outside of the resource, such as a wrong key in a Secret.
+/// Delay before a failed restore is retried. The retry is automatic because the cause may lie
+/// outside the resource, such as a wrong key in a Secret.
 const RETRY_AFTER_MS: u64 = 30_000;
 
-/// Without its source, a copy could become a primary beside it.
+/// True if `spec.source.primary` was removed while the service still replicates from that external
+/// primary. Applying that change could create a second primary.
 pub fn is_source_removed_early(spec: &Spec, nodes: &ReportedServiceState) -> bool {
     nodes.follows_external_primary() && nodes.has_data() && spec.external_primary().is_none()
 }
@@ -92,7 +95,8 @@ impl PlanInput<'_> {
         }
     }
 
-    /// It stands beside the next attempt.
+    /// Reports that the last takeover from the external primary was refused. The stall appears in
+    /// the status while the operator retries.
     pub(super) fn check_refused_takeover(&self) -> Option<PlanItem> {
         let outside =
             self.nodes.external_primary.as_ref().filter(|it| !it.taken && it.refused != 0)?;

@@ -1,7 +1,9 @@
-//! The steps of the field `upgrade`, and the cutover that is open.
+//! Plans the steps for `spec.upgrade` (a major version upgrade), and tracks the cutover (restore or
+//! upgrade) that is in progress.
 //!
-//! A manifest is applied again and again, and a step may discard commits. So each step runs once, and `back`
-//! and `discard` touch only the data that this field's own step has kept.
+//! A manifest can be applied many times, and a step may discard commits. Each step therefore runs
+//! only once, and the steps `back` and `discard` touch only data that an earlier step of
+//! `spec.upgrade` retained.
 
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
@@ -14,7 +16,8 @@ use crate::postgres::resource::source;
 use crate::postgres::resource::upgrade::{Stage, UPGRADE_REASON_PREFIX, Upgrade, Way};
 
 impl PlanInput<'_> {
-    /// Aborts a cutover that a field has begun, and asks for no more.
+    /// Waits for the cutover in progress. Aborts it instead if the operator started it, the spec no
+    /// longer requests it, and the data swap has not begun.
     pub(super) fn plan_open_cutover(&self) -> Option<PlanItem> {
         let open = self.nodes.open_cutover()?;
         let is_requested = self.spec.is_none_or(|spec| {
@@ -43,7 +46,8 @@ impl PlanInput<'_> {
             return Some(PlanItem::Wait(why.to_owned()));
         };
         let (request, to) = (requested.cutover_reason(), requested.to.unsigned_abs());
-        // A corrected image or setting repeats a step that has failed.
+        // The reason includes the build and the declaration's revision, so that a corrected image
+        // or setting retries a failed step.
         let reason = request.clone() + &digest(&json!([self.record.target, self.nodes.revision]));
         let last = self.record.upgrade.as_ref().filter(|it| it.reason.starts_with(&request));
         let has_succeeded = last.is_some_and(|it| it.failure.is_none());
@@ -96,7 +100,8 @@ impl PlanInput<'_> {
         }
         let begin = PlanItem::Do(PlanStep::Cutover { goal, depth, reason });
         Some(match requested.step {
-            // The new version may be the cause of the unrest.
+            // Do not wait for a stable service here, because the new version may be the cause of
+            // the instability.
             Stage::Back | Stage::Discard => begin,
             _ if self.is_rolled_out() => self.when_stable(&[], begin),
             _ => PlanItem::Wait("spec.upgrade is waiting for the new pods".to_owned()),

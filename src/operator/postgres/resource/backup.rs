@@ -1,4 +1,5 @@
-//! The field `backup`, and the times of its backups.
+//! Defines and validates `spec.backup` of the `Postgres` resource, and computes the times of
+//! scheduled backups.
 
 use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp, ToSpan as _};
@@ -9,9 +10,11 @@ use super::{SecretKey, Spec};
 
 const PGBACKREST: &str = "/usr/share/regent/pgbackrest";
 pub const PGBACKREST_CONFIG_FILE: &str = "pgbackrest.conf";
-/// The agents keep the schedule for so many days without the operator.
+/// Number of days of backup times that the agents receive in advance, so that backups continue
+/// while the operator is down.
 const DAYS_AHEAD: i64 = 30;
-/// Under a schedule, a backup that is older was missed. It allows for a change of the clocks.
+/// With a daily schedule, a backup counts as missed when the newest one is this old. The margin
+/// allows for daylight saving time changes.
 const MISSED_AFTER: SignedDuration = SignedDuration::from_hours(26);
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -94,7 +97,8 @@ impl Backup {
         Some(self.requested_at.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond())
     }
 
-    /// The error names the field.
+    /// Returns the requested and scheduled backup times as Unix milliseconds, one per line, or
+    /// `None` if there are none. An error message identifies the invalid field.
     pub fn backup_times(&self, now: Timestamp) -> Result<Option<String>, String> {
         let mut all = Vec::from_iter(self.requested_ms());
         if let Some(Schedule { at, zone }) = &self.schedule {
@@ -119,14 +123,15 @@ impl Backup {
 }
 
 impl Spec {
-    /// Whether the operator writes pgBackRest's configuration. Variables of `podTemplate` go before it.
+    /// True if the operator writes the pgBackRest configuration file. Environment variables in
+    /// `podTemplate` override that file.
     pub fn configures_pgbackrest(&self) -> bool {
         self.backup.as_ref().is_some_and(|it| it.s3.is_some() || it.retention.is_some())
             || self.source_archive().is_some_and(|it| it.s3.is_some())
     }
 }
 
-/// Each names a field and its fix.
+/// Validates `spec.backup`. Each returned message identifies an invalid field and how to fix it.
 pub fn validation_errors(spec: &Spec) -> Vec<String> {
     let Some(backup) = &spec.backup else { return Vec::new() };
     let program = backup.program.first().map_or("", String::as_str);

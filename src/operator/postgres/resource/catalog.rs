@@ -1,4 +1,5 @@
-//! The fields `roles` and `databases`, and the file that they become for the agents (docs/adr/0046).
+//! Defines `spec.roles` and `spec.databases` of the `Postgres` resource, and converts them to the
+//! catalog file that the agents apply (docs/adr/0046).
 
 use std::collections::BTreeMap;
 
@@ -70,10 +71,11 @@ struct Extension {
     schema: Option<String>,
 }
 
-/// Each names a field and its fix.
+/// Validates `spec.roles` and `spec.databases`. Each returned message identifies an invalid field
+/// and how to fix it.
 pub fn validation_errors(spec: &Spec) -> Vec<String> {
     let mut all = Vec::new();
-    // PostgreSQL would cut the name, and never find the declared one.
+    // PostgreSQL would truncate a longer name, so the declared name would never be found.
     let is_long = |name: &str| name.len() > 63;
     for Role { name, ensure, login, .. } in spec.roles.iter().flatten() {
         let is_reserved = ["postgres", "public", "none"].contains(&&**name)
@@ -104,8 +106,9 @@ pub fn validation_errors(spec: &Spec) -> Vec<String> {
     all
 }
 
-/// `passwords` is by role. One of a role that is not declared is set, if that role exists. `salt` keeps the
-/// id, which the agent shows, from telling anything about the passwords.
+/// Builds the catalog file for the agents. `passwords` maps role names to passwords; a password for
+/// an undeclared role is set only if that role exists. `salt` keeps the file's id, which the agent
+/// publishes, from revealing anything about the passwords.
 pub fn build_catalog_file(spec: &Spec, passwords: &BTreeMap<&str, String>, salt: &str) -> Value {
     let declared = spec.roles.as_deref().unwrap_or_default();
     let role = |it: &Role| {

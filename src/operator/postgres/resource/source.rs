@@ -1,6 +1,7 @@
-//! The field `source`: the first data of a service comes from a backup or an outside primary.
+//! Defines `spec.source`, which initializes a service from a backup or from an external primary
+//! (one that Regent does not manage).
 //!
-//! It counts only until the service has had a primary, so it can stay in the manifest.
+//! The field is ignored once the service has had a primary, so it can stay in the manifest.
 
 use regent_core::spec::FollowPolicy;
 use regent_rpc::pb::v1;
@@ -13,9 +14,10 @@ use super::backup::S3;
 use super::{SECRET_MOUNT_DIR, SecretKey, Spec};
 use crate::object::{digest, without_nulls};
 
-/// The reason of each restore that this field begins starts so.
+/// Prefix of the reason of every restore that `spec.source.backup` starts. The operator recognizes
+/// its own restores by this prefix.
 pub const RESTORE_REASON_PREFIX: &str = "spec.source.backup ";
-/// The key of the source's authorities in the mounted Secret.
+/// Name of the file in the mounted Secret that holds the CA certificates of the source.
 pub const SOURCE_CA_FILE: &str = "source-ca.crt";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -113,13 +115,14 @@ impl FromBackup {
         })
     }
 
-    /// The reason of its cutover.
+    /// Returns the reason string that identifies the restore started for this value of
+    /// `spec.source.backup`.
     pub fn cutover_reason(&self) -> String {
         format!("{RESTORE_REASON_PREFIX}{}", digest(&without_nulls(json!(self))))
     }
 }
 
-/// Each names a field and its fix.
+/// Validates `spec.source`. Each returned message identifies an invalid field and how to fix it.
 pub fn validation_errors(name: &str, spec: &Spec) -> Vec<String> {
     let mut all = Vec::new();
     let mut refuse =

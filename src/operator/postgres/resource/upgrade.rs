@@ -1,9 +1,11 @@
-//! The field `upgrade`.
+//! Defines `spec.upgrade` of the `Postgres` resource, which requests one step of a PostgreSQL major
+//! version upgrade.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The reason of each cutover that this field begins starts so.
+/// Prefix of the reason of every cutover that `spec.upgrade` starts. The operator recognizes its
+/// own upgrades by this prefix.
 pub const UPGRADE_REASON_PREFIX: &str = "spec.upgrade: ";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

@@ -1,4 +1,5 @@
-//! Sources, upgrades and restored volumes: a manifest that is applied again repeats no step.
+//! Tests how the Kubernetes operator handles restore sources, major upgrades and restored volumes.
+//! Applying the same manifest again must not repeat any step.
 
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 

@@ -1,6 +1,6 @@
-//! Power cuts, enumerated: after every change that a workload makes to the disk, for the possible
-//! subsets of what was not synced. In each state the log must open and hold exactly what was
-//! acknowledged, or that and the one group that was under way.
+//! Simulates a power failure after every disk change in a workload, for the possible subsets of
+//! unsynced writes. In each resulting state, the log must open and contain exactly the acknowledged
+//! records, optionally followed by the one group that was being written.
 
 use crate::store::sabotage::{self, Sabotage};
 use crate::store::sim_disk::{SimDisk, split_mix};

@@ -1,5 +1,5 @@
-//! Damage: bits that flip, files that vanish, bytes that the log never wrote. Acknowledged records
-//! are never silently lost or changed, and nothing panics.
+//! Tests the log store against flipped bits, missing files and bytes that it never wrote.
+//! Acknowledged records must never be silently lost or changed, and nothing may panic.
 
 use std::path::PathBuf;
 

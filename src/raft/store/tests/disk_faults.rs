@@ -1,4 +1,4 @@
-//! Disks that are full or failing.
+//! Tests the Raft log store on disks that are full or return I/O errors.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Group commit, on a thread and inline.
+//! Tests group commit in the log store, both on a writer thread and inline.
 
 use std::future::Future;
 use std::io;

@@ -1,4 +1,4 @@
-//! Snapshot files and the identity of the disk.
+//! Tests snapshot files and the file that identifies a coordinator's disk.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Tests of the store. They must fail when the store forgets or invents anything; `crash_states`
-//! proves that they do, by breaking it on purpose.
+//! Tests of the Raft log store, which must fail if the store loses or invents any data.
+//! `crash_states` verifies that they do by breaking the store on purpose.
 #![allow(clippy::unwrap_used)]
 
 mod crash_states;

@@ -1,4 +1,5 @@
-//! Workloads, and what a log must hold after them: the simplest possible model, to compare with.
+//! Workloads for the log store tests, and a minimal reference model of what the log must contain
+//! after each workload.
 
 use std::path::Path;
 use std::sync::Arc;

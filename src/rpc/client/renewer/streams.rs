@@ -1,4 +1,4 @@
-//! The keeper's streams: the one in use, and spares to the other nodes.
+//! Manages the renewal task's streams: the one in use, and spare streams to other coordinators.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use crate::limits::MAX_RESPONSE_BYTES;
 use crate::pb::v1;
 use crate::pb::v1::election_service_client::ElectionServiceClient;
 
-/// A node whose stream broke gets another one after this.
+/// Delay before a broken stream to a coordinator is reopened.
 const REOPEN_AFTER: Duration = Duration::from_millis(250);
-/// The same for a node that is still away while a majority answers. A fleet must not dial it without pause.
+/// Reconnection delay for a coordinator that stays unreachable while a majority responds. It keeps
+/// many agents from dialing that coordinator continuously.
 const REOPEN_SPARE_AFTER: Duration = Duration::from_secs(3);
 
 impl RenewalTask {
-    /// Makes the node of the agent's stream the one in use: it is near, and reports and renewals then share
-    /// their packets.
+    /// Moves renewals to the coordinator of the agent's stream, because it is near and reports and
+    /// renewals can then share packets.
     pub(super) fn return_to_stream_coordinator(&mut self) {
         let Some((at, home)) = self.nodes.stream_coordinator() else { return };
         let is_there = self.streams.first().is_none_or(|slot| slot.address == home.address);
@@ -41,11 +42,12 @@ impl RenewalTask {
         }
     }
 
-    /// A stream has brought a committed answer. One that was only late is of use again.
+    /// Records that stream `id` delivered a committed response. If that stream had timed out, it
+    /// becomes usable again.
     pub(super) fn record_commit(&mut self, id: u64) {
         if let Some(slot) = self.streams.first().filter(|slot| slot.id == id) {
             self.nodes.record_renewal(&slot.address);
-            // The stream in use works, so no answer of the others matters.
+            // The stream in use works, so responses on the timed-out streams no longer matter.
             self.timed_out_streams.clear();
         } else if let Some(at) = self.timed_out_streams.iter().position(|slot| slot.id == id) {
             let slot = self.timed_out_streams.remove(at);
@@ -67,29 +69,30 @@ impl RenewalTask {
         if !slot.has_answered && answering.count() > self.nodes.all().len() / 2 {
             self.retry_after.insert(slot.address.clone(), now + REOPEN_SPARE_AFTER);
         } else {
-            // The nodes that were spare may be needed now.
+            // The spare coordinators may be needed now, so cancel their long reconnection delays.
             self.retry_after.retain(|_, until| *until <= now + REOPEN_AFTER);
             self.retry_after.insert(slot.address.clone(), now + REOPEN_AFTER);
         }
         slot
     }
 
-    /// Until when no node is to be tried, if that is so of all of them.
+    /// If no stream is open and every coordinator is in its reconnection delay, returns when the
+    /// first delay ends.
     pub(super) fn earliest_retry(&self) -> Option<Instant> {
         let nodes = self.nodes.all();
         let until =
             |node: &Arc<CoordinatorConnection>| self.retry_after.get(&node.address).copied();
-        // One that may be tried again has no time, and none is the least of all.
+        // A coordinator that may be tried now yields `None`, which sorts before any time.
         let until = nodes.iter().map(|node| until(node).filter(|it| *it > Instant::now())).min();
         until.flatten().filter(|_| self.streams.is_empty())
     }
 
-    /// Makes sure that there is a stream in use, and spares.
+    /// Opens streams until there is one in use and enough spares.
     pub(super) fn open_streams(&mut self) {
         let nodes = self.nodes.all();
         let now = Instant::now();
         self.retry_after.retain(|_, until| *until > now);
-        // C9 asks a majority.
+        // The clock skew rule (C9) needs the clocks of a majority.
         let want = (1 + self.spares).max(nodes.len() / 2 + 1).min(nodes.len());
         for step in 0..nodes.len() {
             if self.streams.len() >= want {
@@ -103,7 +106,7 @@ impl RenewalTask {
             }
         }
         if self.streams.is_empty() {
-            // All broke a moment ago: better one of them than none.
+            // All streams failed recently, but retrying one early is better than having none.
             let slot = self.open(&nodes[self.coordinator_index % nodes.len()]);
             self.streams.push(slot);
         }

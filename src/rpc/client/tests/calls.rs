@@ -1,4 +1,5 @@
-//! Calls against fake nodes: hints followed, deadlines kept, retries that do a thing once.
+//! Tests client calls against fake coordinators. The client must follow leader hints, respect
+//! deadlines, and retry without applying a write twice.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! A cluster of make-believe nodes that share one state: real TLS, real gRPC, no consensus.
+//! A cluster of fake coordinators that share one state. They use real TLS and gRPC, but no
+//! consensus protocol.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,4 +1,5 @@
-//! Leases against fake nodes and a fake clock: held exactly as long as C1 allows.
+//! Tests client leases against fake coordinators and a fake clock. A lease must be held exactly as
+//! long as the early holder expiry rule (C1) allows.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The client against fake nodes, over real TLS and gRPC.
+//! Tests the client against fake coordinators, over real TLS and gRPC.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,5 @@
-//! Watches against fake nodes: resumed, each change told once.
+//! Tests client watches against fake coordinators. An interrupted watch must resume and deliver
+//! each change exactly once.
 
 use regent_core::id::Revision;
 use tonic::Status;

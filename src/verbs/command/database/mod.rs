@@ -1,4 +1,6 @@
-//! `regent database`: restores and major upgrades of a whole service, and the way back.
+//! `regent database`: point-in-time restores and major version upgrades of a whole service, and
+//! their rollback. Each runs as a *cutover*: an operation that prepares a new data directory on
+//! every instance and then swaps it in.
 
 mod remedy;
 mod show;
@@ -19,11 +21,11 @@ use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::level::require_level;
 use crate::{duration, instant};
 
-/// How often a cutover is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The command ends when no node has answered for this long. The cutover goes on without it.
+/// The command gives up when no coordinator has responded for this long. The restore or upgrade
+/// itself continues.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// After its grant the new primary takes writes within this time, or `explain` has to say why not.
+/// Maximum wait for the primary to accept writes after the data directories have been swapped.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The verbs of `database`.
@@ -151,7 +153,7 @@ pub struct UpgradeArgs {
     rehearse: bool,
 }
 
-/// Runs a verb.
+/// Runs a subcommand of `regent database`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Restore(args) => {
@@ -205,7 +207,7 @@ fn parse_recovery_target(text: &str, zone: Option<&str>) -> CliResult<Option<u64
             })
         }
         None => instant::parse(text, zone, now).map(Some).map_err(|mut error| {
-            // The usual hint offers times in the future.
+            // Replace the default hint, whose examples are times in the future.
             error.hint = None;
             error.hint(
                 "write -10m, end, 2027-03-06T09:41:00Z, or '2027-03-06 10:41' with --time-zone",
@@ -220,7 +222,8 @@ async fn connect_for_cutover(context: &CommandContext) -> CliResult<ClusterClien
     Ok(cluster)
 }
 
-/// The newest cutover of a service.
+/// Fetches the service's most recent cutover (restore, upgrade or rollback), and fails if there has
+/// been none.
 pub async fn fetch_latest_cutover(
     cluster: &ClusterClient,
     service: &str,
@@ -268,7 +271,7 @@ async fn begin(
     Ok(())
 }
 
-/// `id`: the cutover to approve; `None`: the open one is given up.
+/// Approves the restore or upgrade `id`, or aborts the latest one if `id` is `None`.
 async fn approve_or_abort(
     context: &CommandContext,
     service: String,
@@ -333,7 +336,8 @@ async fn wait_for_result(
             "cutover {id} was aborted, and {service} has kept its data: \
                 the restore, upgrade or rollback did not take effect"
         ));
-        // The text above has the reasons already. A program that reads only the error needs them there.
+        // The text output above already shows the reasons. With JSON output, add them to the error
+        // for programs that read only the error.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
         let hint = remedy::hint_after_abort(cluster, service).await;
         return Err(reasons.fold(error, CliError::because).hint(hint));

@@ -1,4 +1,5 @@
-//! The hint for a restore or an upgrade that was aborted.
+//! Builds the hint that tells the operator how to proceed after a restore or an upgrade was
+//! aborted.
 
 use regent_rpc::convert::string_enums::InstanceState;
 use regent_rpc::method;
@@ -7,7 +8,8 @@ use regent_rpc::pb::v1::{ListHealthRequest, ServiceHealth};
 
 use crate::connect::ClusterClient;
 
-/// A cutover needs every instance, so the hint says how to proceed without those that do not report.
+/// Returns the hint for an aborted restore or upgrade. Every instance must take part in one, so the
+/// hint explains what to do about agents that are not reporting.
 pub(super) async fn hint_after_abort(cluster: &ClusterClient, service: &str) -> String {
     let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
     // The abort is the error to report, so a failed call only makes the hint less specific.
@@ -31,7 +33,7 @@ fn hint(health: &ServiceHealth) -> String {
 
 fn silent_instance_advice(health: &ServiceHealth, silent: &Instance) -> String {
     let (service, name) = (&health.service, &silent.name);
-    // Regent refuses to remove a standby for which commits wait.
+    // Regent refuses to remove a synchronous standby that commits still depend on.
     let has_substitute = health.instances.iter().any(|it| it.sync && it.replicates);
     let if_lost = if *name == health.primary {
         "fail over first, because it is the primary".to_owned()

@@ -1,4 +1,4 @@
-//! A cutover for people and for programs.
+//! Prints a cutover (a restore, upgrade or rollback) as text or JSON.
 
 use regent_rpc::convert::string_enums::{CutoverStage, CutoverState};
 use regent_rpc::pb::v1;
@@ -15,12 +15,13 @@ fn is_in_phase(it: &v1::Cutover, stage: CutoverStage) -> bool {
     it.stages.last().is_some_and(|last| last.name() == Some(stage))
 }
 
-/// Whether the service has other data by now.
+/// Returns true if the cutover has reached the phase that swaps in the new data directories.
 pub(super) fn has_swapped(it: &v1::Cutover) -> bool {
     is_in_phase(it, CutoverStage::Swap)
 }
 
-/// One line: where an open cutover stands, and what it waits for.
+/// Returns a one-line summary of a restore or upgrade: its current phase, and the approval or
+/// instances that it waits for.
 pub fn headline(service: &str, it: &v1::Cutover) -> String {
     let id = it.id;
     if it.state() != CutoverState::Open {
@@ -85,8 +86,8 @@ pub(super) fn print(context: &CommandContext, service: &str, it: &v1::Cutover) {
     context.out.print(value, page);
 }
 
-/// The reason for an abort starts with who aborted. The coordinators' own identity means nothing to a
-/// reader, so the line says that the abort was automatic.
+/// Formats the reason for an abort, which starts with the identity that aborted. The coordinators'
+/// own identity would mean nothing to a reader, so such an abort is described as automatic.
 fn abort_line(why: &str) -> String {
     match why.strip_prefix("node/cluster: ") {
         Some(cause) => format!("aborted: Regent stopped the operation automatically: {cause}"),

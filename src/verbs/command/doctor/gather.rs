@@ -1,4 +1,5 @@
-//! Collects the findings: those of services from the leader, and the others from each node's own status.
+//! Collects the findings of `regent doctor`. Findings about services come from the Raft leader; the
+//! others come from each coordinator's status and from the local certificate files.
 
 use std::cmp::Reverse;
 
@@ -14,16 +15,16 @@ use crate::command::status::gather::ClusterStatus;
 use crate::connect::ClusterClient;
 use crate::error::{CliError, CliErrorKind, CliResult};
 
-/// The result of one run.
+/// The result of one run of `regent doctor`.
 #[derive(Default)]
 pub struct DoctorReport {
-    /// The worst first, and those of one code together.
+    /// Findings sorted by descending severity, then by code.
     pub findings: Vec<v1::Finding>,
     /// The services that the leader has examined.
     pub services: Vec<String>,
     pub coordinator_count: usize,
     pub ignored_count: usize,
-    /// The leader has examined each service that was asked for.
+    /// True if the Raft leader has examined every requested service.
     pub is_complete: bool,
 }
 
@@ -38,7 +39,8 @@ impl DoctorReport {
         self.ignored_count = before - self.findings.len();
     }
 
-    /// Adds all pages, and returns the voters that follow the leader.
+    /// Adds all pages of the Raft leader's findings, and returns the IDs of the voters that are
+    /// following the leader.
     async fn add_leader_findings(
         &mut self,
         cluster: &ClusterClient,
@@ -57,7 +59,8 @@ impl DoctorReport {
         }
     }
 
-    /// Each node of each release knows pauses and weak fencers from its own copy of the log.
+    /// Adds the findings that any coordinator of any release can derive from its replicated state:
+    /// paused services, and fencers that are not guaranteed to kill PostgreSQL on lease expiry.
     fn add_fallback_findings(&mut self, status: ClusterStatus) {
         for role in status.roles.into_iter().chain(status.last_known.into_iter().map(|it| it.role))
         {
@@ -71,7 +74,7 @@ impl DoctorReport {
     }
 }
 
-/// Examines the coordinators, and one service or all.
+/// Examines the coordinators and the given service, or all services if `service` is `None`.
 pub async fn examine_cluster(
     cluster: &ClusterClient,
     service: Option<&str>,

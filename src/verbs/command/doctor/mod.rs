@@ -1,4 +1,5 @@
-//! `regent doctor`: what would stop a failover or a restore now (docs/doctor.md). It only reads.
+//! `regent doctor`: reports problems that would prevent a failover or a restore right now. It
+//! changes nothing. See docs/doctor.md.
 
 mod gather;
 mod nodes;
@@ -38,7 +39,7 @@ pub struct Args {
     pub ignore: Vec<String>,
 }
 
-/// Runs it.
+/// Runs `regent doctor`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let mut checkup = gather::examine_cluster(&cluster, args.service.as_deref()).await?;

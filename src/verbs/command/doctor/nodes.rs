@@ -1,4 +1,5 @@
-//! The findings in the own status of each node. Nodes of each release give it, with or without a leader.
+//! Derives `regent doctor` findings from each coordinator's own status, which every release reports
+//! even when there is no Raft leader.
 
 use regent_core::decide::doctor::{AuditLogUsage, ClusterRisk, examine_audit_log, examine_voters};
 use regent_core::decide::voters::Voter;
@@ -11,7 +12,8 @@ use regent_rpc::pb::v1;
 
 use crate::command::status::gather::CoordinatorStatusReply;
 
-/// `current` are the voters that follow the leader by its own account, if it has given one.
+/// Returns the risks found in the coordinators' status and placement. `current` lists the voters
+/// that the Raft leader reports as following it, and is empty if the leader gave no report.
 pub fn cluster_risks(
     newest: &v1::StatusResponse,
     views: &[CoordinatorStatusReply],
@@ -48,8 +50,9 @@ fn coordinator_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
         (ppm > CLOCK_DRIFT_ALARM_PPM)
             .then(|| format!("its clock drifts by {ppm} ppm relative to another coordinator's")),
     ];
-    // Only the node knows the lifetime of a certificate, so its warning decides. Other warnings may name
-    // services outside the caller's binding.
+    // Only the coordinator knows the lifetime of its certificates, so its expiry warnings are used
+    // as they are. Other warnings are dropped, because they may mention services that the caller is
+    // not allowed to see.
     let expiring = warnings_from_proto(node).into_iter().filter_map(|(kind, text)| match kind {
         WarningKind::Authority { when } => Some(ClusterRisk::AuthorityExpires(format!(
             "the certificate authority of the coordinators {when}"

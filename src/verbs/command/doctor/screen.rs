@@ -1,4 +1,5 @@
-//! The findings for people and for programs. The screen stays short with 1,000 services.
+//! Formats the findings of `regent doctor` as text or JSON. The text groups and truncates findings,
+//! so that it stays short even with 1,000 services.
 
 use regent_core::decide::doctor::FindingSeverity;
 use regent_rpc::pb::v1;
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use super::gather::DoctorReport;
 
 const LINE_WIDTH: usize = 100;
-/// The findings of one code that are shown without `--all`.
+/// Maximum number of findings shown for each finding code without `--all`.
 const MAX_SHOWN_PER_CODE: usize = 5;
 
 pub fn as_json(checkup: &DoctorReport) -> Value {
@@ -95,8 +96,9 @@ fn headline(checkup: &DoctorReport) -> String {
     )
 }
 
-/// Breaks between words, and keeps a command in backticks whole. A line break in a text from outside
-/// becomes a space, so it cannot pass for a finding.
+/// Word-wraps `sentence` after the prefix `lead`, keeping a command in backticks on one line if it
+/// fits. Line breaks in the input become spaces, so that untrusted text cannot pose as a separate
+/// finding.
 fn wrap_text(lead: &str, sentence: &str) -> String {
     let indent = lead.len().max(4);
     let mut words = Vec::<String>::new();

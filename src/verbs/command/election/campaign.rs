@@ -1,7 +1,9 @@
-//! `regent election campaign`: win a lease, act while it holds, and not a moment longer.
+//! `regent election campaign`: competes for the lease of a client election, and optionally runs a
+//! command only while it holds that lease.
 //!
-//! With `--hold` or `--exec` the client library keeps the lease by C1; without, the lead is asked
-//! for once and lasts one ttl.
+//! With `--hold` or `--exec`, the client library renews the lease and treats it as lost before the
+//! coordinators do, following the early holder expiry rule (C1). Otherwise the command tries once,
+//! and the lease lasts one TTL.
 
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -25,7 +27,7 @@ use crate::context::{CommandContext, ShutdownSignals};
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::{ids, text};
 
-/// The time that the command has for an orderly stop.
+/// Time that the `--exec` command gets to exit after SIGTERM, before it is killed.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Options of `election campaign`.
@@ -99,7 +101,7 @@ impl Args {
     }
 }
 
-/// Runs it.
+/// Runs `regent election campaign`.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let election = ElectionName::parse(&args.election)
         .or_usage(|| format!("{:?} is not a valid election name", args.election))?;
@@ -110,7 +112,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     campaign_and_renew(context, &cluster, &args, &election).await
 }
 
-/// Asks once; the session is left to lapse.
+/// Tries once to win the election. After a win, the session is left to expire at the end of its
+/// TTL.
 async fn campaign_once(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -186,8 +189,8 @@ async fn campaign_once(
     Ok(())
 }
 
-/// Names the grant in a renewal and waits for its acknowledgement: before that a grant must not be
-/// acted on (C8).
+/// Sends a lease renewal that identifies the epoch just won, and waits for its acknowledgement. The
+/// grant confirmation rule (C8) forbids acting as leader before that.
 async fn confirm_lease(
     cluster: &ClusterClient,
     session: u64,
@@ -197,7 +200,8 @@ async fn confirm_lease(
     let what = "confirm the lease";
     let known_grant = epoch.revision;
     let renewal = v1::Renewal { session, nonce, known_grant, ..v1::Renewal::default() };
-    // A renewal may be answered with "send a new one" (C5); twice is a sick link.
+    // The coordinator may reject a delayed renewal under the stale renewal rule (C5), so retry.
+    // Repeated failures indicate a bad connection.
     for number in 1..=3 {
         let renewals = vec![v1::Renewal { number, ..renewal.clone() }];
         let request = v1::KeepAliveRequest { renewals, probe: 0 };
@@ -226,7 +230,7 @@ async fn confirm_lease(
         .because("the coordinators did not acknowledge any renewal of the lease"))
 }
 
-/// Best effort: what cannot be closed lapses by itself.
+/// Closes the session. A failure is only logged, because the session expires by itself.
 async fn close_session_by_id(cluster: &ClusterClient, session: u64, nonce: u64) {
     let request = v1::CloseSessionRequest { request: cluster.next_request_id(), session, nonce };
     let closed = cluster.call("close the session", method::CLOSE_SESSION, &request).await;
@@ -306,11 +310,12 @@ async fn campaign_and_renew(
     }
 }
 
-/// Why the lease is not held any more. In both cases nothing acts on it any more either.
+/// Why this process stops acting as leader. In both cases, the `--exec` command is no longer
+/// running.
 enum LeadershipEnd {
-    /// It was taken away, or ran out.
+    /// The lease was revoked or has expired.
     Lost,
-    /// It is not needed any more.
+    /// The lease is no longer needed. Contains the result to exit with.
     Over(CliResult),
 }
 
@@ -436,8 +441,9 @@ async fn run_fenced(
     }
 }
 
-/// Runs the command until it ends, the lease is lost, or we are told to stop. In every case the
-/// command's process group is gone when this returns, so that resigning afterwards is safe.
+/// Runs the `--exec` command until it exits, the lease is lost, or a stop signal arrives. The
+/// command's process group is always killed before this returns, so that it is safe to resign
+/// afterwards.
 async fn run_while_held(
     args: &Args,
     lease: &Lease,
@@ -460,18 +466,20 @@ async fn run_while_held(
     let group = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     tokio::select! {
         status = child.wait() => {
-            // The command has ended; what it left running in its group must not act on.
+            // Kill any processes that the command left in its group, so that they cannot keep
+            // acting as leader.
             kill_group(group);
             let status = status.or_internal(|| format!("cannot wait for {program:?}"));
             LeadershipEnd::Over(status.and_then(|status| check_exit_status(program, status)))
         }
         () = lease.lost() => {
-            // Half of the budget to end by itself; the other half is for the kill.
+            // The command gets half of `--fence-budget` to exit after SIGTERM. The other half is
+            // reserved for SIGKILL.
             terminate_group(&mut child, group, args.fence_budget / 2).await;
             LeadershipEnd::Lost
         }
         () = stop.recv() => {
-            // The lease is still held and renewed: the command may take its time.
+            // The lease is still being renewed, so the command gets the full grace period.
             tokio::select! {
                 () = terminate_group(&mut child, group, STOP_GRACE_PERIOD) => LeadershipEnd::Over(Ok(())),
                 () = lease.lost() => {
@@ -497,15 +505,15 @@ async fn terminate_group(child: &mut Child, group: Option<Pid>, grace: Duration)
         let _ = kill_process_group(group, Signal::TERM);
     }
     let ended = tokio::time::timeout(grace, child.wait()).await.is_ok();
-    // Even when the command itself has ended: its children may not have.
+    // Kill the group even if the command has exited, because its children may still be running.
     kill_group(group);
     if !ended {
         let _ = child.wait().await;
     }
 }
 
-/// SIGKILL for the rest of the group. No other group can have its number yet: the kernel hands out
-/// pids in a circle, and the command was collected this instant.
+/// Sends SIGKILL to the remaining processes of the group. The group ID cannot have been reused yet,
+/// because the kernel assigns PIDs cyclically and the command was reaped only just now, if at all.
 fn kill_group(group: Option<Pid>) {
     if let Some(group) = group {
         let _ = kill_process_group(group, Signal::KILL);

@@ -1,5 +1,6 @@
-//! `election campaign --exec` under a fencer: the kernel kills the command at the end of its lease, also when
-//! this process is killed or frozen (protocol.md F).
+//! Runs the command of `regent election campaign --exec` under a fencer, a watchdog process with
+//! its own PID namespace. Under the fencer deadline rule (F1), the command is killed when its lease
+//! expires, even if this process has been killed or suspended.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
@@ -23,31 +24,34 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
-/// The time between two looks at the lease and the command.
+/// Interval between checks of the lease and of the command's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const FENCER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A fencer of this process's own. Dropping it kills the command.
+/// Runs a command under a fencer (watchdog process) that belongs to this campaign. Dropping it
+/// kills the command.
 pub(super) struct FencedRunner {
     fencer: FencerClient,
-    /// The command writes into this pipe, because the fencer passes no descriptor on.
+    /// Named pipe that receives the command's output, because the fencer does not pass file
+    /// descriptors on.
     output_pipe: PathBuf,
     _lock: File,
 }
 
-/// A command, and the lease that it runs under.
+/// A command to run under the fencer, and the lease that limits how long it may run.
 pub(super) struct LeasedCommand {
     pub argv: Vec<String>,
     pub env: Vec<(&'static str, String)>,
     pub lease: SessionLease,
     pub epoch: Epoch,
-    /// Asks for an orderly stop, which may take `grace`.
+    /// Set to true to request a graceful stop, which may take up to `grace`.
     pub stop_requested: Arc<AtomicBool>,
     pub grace: Duration,
 }
 
 impl FencedRunner {
-    /// Launches a fencer in `dir`, after killing the one that a killed campaign has left there.
+    /// Launches a fencer in `dir`, after killing any fencer that an earlier campaign left running
+    /// there.
     pub fn open(dir: &Path, fence_budget: Duration) -> CliResult<Self> {
         let unusable = || format!("cannot use {} for the fencer", dir.display());
         DirBuilder::new().recursive(true).mode(0o700).create(dir).or_usage(unusable)?;
@@ -62,7 +66,8 @@ impl FencedRunner {
         if let Ok(mut left) = FencerClient::attach(&state_dir, agent) {
             left.kill(FENCER_TIMEOUT).or_internal(unusable)?;
         }
-        // Its receipt could name a later epoch, of another election or cluster.
+        // Remove the old fencer's state, because it could record a higher epoch from another
+        // election or cluster.
         let _ = std::fs::remove_dir_all(&state_dir);
         let (stage, subcommand, output_pipe) =
             (FencerStage::Launch, vec!["fencer".into()], state_dir.join("output"));
@@ -81,7 +86,8 @@ impl FencedRunner {
             FencerClient::launch(&LaunchOptions { program, options, agent }).or_usage(unusable)?;
         let mut fenced = Self { fencer, output_pipe, _lock: lock };
         fenced.fencer.set_fence_budget(fence_budget);
-        // The kernel keeps the deadline while the fencer is slow.
+        // A long timeout is safe, because the kernel enforces the deadline even while the fencer is
+        // slow.
         fenced.fencer.set_reply_timeout(FENCER_TIMEOUT);
         let status = fenced.fencer.status().or_internal(unusable)?;
         if status.protection != Containment::Namespace || status.kernel.is_none() {
@@ -98,10 +104,12 @@ impl FencedRunner {
         Ok(fenced)
     }
 
-    /// Blocks until no process of the command is left. `None`: the lease has ended first.
+    /// Runs the command and blocks until all its processes have exited. Returns `None` if the lease
+    /// ended before the command did.
     pub fn run(mut self, run: &LeasedCommand) -> CliResult<Option<ExitStatus>> {
         let failed = || format!("cannot run {:?}", run.argv[0]);
-        // The reader finds the end of the pipe only when this writer has gone too.
+        // Keep a write end open, so that the reader sees end of file only after it is dropped
+        // below.
         let writer =
             File::options().read(true).write(true).open(&self.output_pipe).or_internal(failed)?;
         let mut reader = File::open(&self.output_pipe).or_internal(failed)?;
@@ -135,7 +143,8 @@ impl FencedRunner {
         let mut is_stopping = false;
         loop {
             let Some(arm) = deadline() else { return Ok(None) };
-            // The fencer refuses the next two requests only for a command that has ended.
+            // Errors of the next two requests are ignored, because the fencer rejects them only if
+            // the command has already exited.
             if std::mem::replace(&mut armed, arm).number < arm.number {
                 let _ = self.fencer.arm(&arm);
             }
@@ -162,7 +171,8 @@ impl FencedRunner {
 
 impl Drop for FencedRunner {
     fn drop(&mut self) {
-        // The caller resigns next, so it must not go on beside a process that is left.
+        // The caller resigns next, so block until every process is gone. Otherwise one could still
+        // run when a new leader is elected.
         let mut has_warned = false;
         while !self.fencer.has_exited()
             && let Err(error) = self.fencer.kill(FENCER_TIMEOUT)

@@ -1,4 +1,5 @@
-//! `regent election ...`: one leader among clients.
+//! `regent election`: lease-based leader election for client applications. These elections are
+//! separate from the coordinators' own Raft elections.
 
 mod campaign;
 mod fenced;
@@ -95,7 +96,7 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
-    /// As the request says it.
+    /// Converts `--max-age` to the protobuf read option. `None` requests the latest state.
     pub fn to_wire(&self) -> Option<v1::Read> {
         self.max_age.map(|age| v1::Read { max_age_ms: age.as_millis() as u64 })
     }
@@ -114,7 +115,7 @@ fn parse_epoch(text: &str) -> Result<v1::Epoch, String> {
         "{text:?} is not a valid epoch; write two numbers with a dot between them, such as 1.1043"))
 }
 
-/// Runs one of them.
+/// Runs a subcommand of `regent election`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Campaign(args) => campaign::run(context, args).await,

@@ -1,4 +1,5 @@
-//! `regent election observe`: every change, in order, once; a line each.
+//! `regent election observe`: prints one line for each change of the selected elections, in order
+//! and without duplicates.
 
 use std::ops::ControlFlow;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -35,7 +36,7 @@ pub struct Args {
     pub changes: Option<u64>,
 }
 
-/// Watches until it is told to stop.
+/// Runs `regent election observe` until Ctrl-C, or until `--changes` changes have been printed.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let election = args.election.clone().unwrap_or_default();
@@ -78,13 +79,14 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     );
     tokio::select! {
         result = watch => result,
-        // Ctrl-C is the usual end of this verb, and no failure.
+        // Ctrl-C is the normal way to end this command, so it is not an error.
         _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 
 fn print_change(context: &CommandContext, change: &v1::ElectionChange, snapshot: bool) {
-    // A row of the snapshot is no change: what counts is when it last was one.
+    // A snapshot row has no revision of its own, so show the revision of the election's last
+    // change.
     let changed = change.election.as_ref().map_or(0, |row| row.changed);
     let revision = if change.revision == 0 { changed } else { change.revision };
     let at_ms = SystemTime::now()

@@ -1,4 +1,5 @@
-//! `regent election prefer|delete`: the row of an election, apart from its leader.
+//! `regent election prefer` and `regent election delete`: set the preferred location of an
+//! election's leader, and delete an unused election.
 
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -54,7 +55,7 @@ fn revision_precondition(revision: Option<u64>) -> Option<v1::Expect> {
     Some(v1::Expect { condition: Some(condition) })
 }
 
-/// Sets the preference.
+/// Sets or clears the preferred region and zone for the election's next leader.
 pub async fn prefer(context: &CommandContext, args: PreferArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let PreferArgs { election, zone, region, expect_revision } = args;
@@ -78,7 +79,7 @@ pub async fn prefer(context: &CommandContext, args: PreferArgs) -> CliResult {
     Ok(())
 }
 
-/// Removes the row.
+/// Deletes an election that has no leader and no waiting candidates.
 pub async fn delete(context: &CommandContext, args: DeleteElectionArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let DeleteElectionArgs { election, expect_revision } = args;

@@ -1,4 +1,6 @@
-//! A move in a cluster that keeps none yet: this command plans it from answers, and runs its switchovers.
+//! Client-side evacuation and failback, for clusters whose feature level is too low for the Raft
+//! leader to run them. The command builds the plan from the coordinators' responses and requests
+//! each switchover itself.
 
 use futures::future::join_all;
 use regent_core::decide::moves::plan::{self, LastOperation, MovePlanInput};
@@ -18,10 +20,11 @@ use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
-/// Operations that are asked for at the same time: the nodes may be far away.
+/// Number of operations fetched concurrently, to hide the latency to distant coordinators.
 const FETCH_CONCURRENCY: usize = 32;
 
-/// A declared service, its role, and its newest operation.
+/// The declaration, role state and latest operation of one service, as fetched from the
+/// coordinators.
 struct ServiceSnapshot {
     spec: ServiceSpec,
     role: Option<v1::Role>,
@@ -42,7 +45,8 @@ fn planner_inputs(all: &[ServiceSnapshot]) -> Vec<MovePlanInput<'_>> {
             last_operation: last_operation.as_ref().map(|row| LastOperation {
                 in_progress: (!row.over).then_some((&*row.kind, row.id)),
                 is_fenced: role.fence.is_some(),
-                // Coordinators that keep no moves cannot switch over from such a primary.
+                // Coordinators this old cannot switch over from a primary that has not yet accepted
+                // clients.
                 awaits_first_commit: false,
                 reason: &row.reason,
                 from: &row.from,
@@ -53,7 +57,7 @@ fn planner_inputs(all: &[ServiceSnapshot]) -> Vec<MovePlanInput<'_>> {
     known.collect()
 }
 
-/// Shows the plan and, unless it is a dry run, carries it out.
+/// Shows the plan and, unless this is a dry run, performs the switchovers from this process.
 pub(super) async fn plan_and_run(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -88,8 +92,9 @@ pub(super) async fn plan_and_run(
     super::report_area_status(context, cluster, wish, &left, moved).await
 }
 
-/// Coordinators of this age make no forecasts. Their services have no policy that needs an area for anything
-/// but the primary and the sync set.
+/// Returns why the service still depends on `area`, or `None` if it does not. Only the primary and
+/// the synchronous standbys are checked: coordinators this old cannot simulate the loss of an area,
+/// and support no other policy that depends on one.
 fn area_dependency(
     area: &Area,
     ServiceSnapshot { spec, role, .. }: &ServiceSnapshot,
@@ -116,7 +121,8 @@ fn area_dependency(
     })
 }
 
-/// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
+/// Transfers the Raft leadership to coordinator `to`. A failure, such as a missing permission, is
+/// only printed; the final report then shows that the leader is still in the area.
 async fn transfer_leadership(context: &CommandContext, cluster: &ClusterClient, to: u64) {
     let request = v1::TransferLeaderRequest { to };
     let moved = cluster.call_once("transfer the leadership", method::TRANSFER_LEADER, &request);
@@ -126,10 +132,11 @@ async fn transfer_leadership(context: &CommandContext, cluster: &ClusterClient, 
     }
 }
 
-/// All services with their roles and their newest operations.
+/// Fetches all services with their role state and latest operation.
 async fn fetch_services(cluster: &ClusterClient) -> CliResult<Vec<ServiceSnapshot>> {
     let read = ReadOptions { max_age: None };
-    // Without the roles every region would look free.
+    // A failure must be fatal here, because without the roles every region would appear to have no
+    // primary.
     let roles = role_change::try_fetch_roles(cluster, "", &read).await;
     let mut roles = roles.ok_or_else(|| {
         CliError::unreachable("cannot read which instances are primary")
@@ -163,7 +170,7 @@ async fn fetch_services(cluster: &ClusterClient) -> CliResult<Vec<ServiceSnapsho
     Ok(known)
 }
 
-/// The voters, the most current one first.
+/// Fetches the voting coordinators, sorted so that the one with the least Raft log lag comes first.
 pub async fn fetch_voters(cluster: &ClusterClient) -> CliResult<Vec<Voter>> {
     let answer =
         cluster.call("list the coordinators", method::LIST_MEMBERS, &v1::ListMembersRequest {});
@@ -175,7 +182,8 @@ pub async fn fetch_voters(cluster: &ClusterClient) -> CliResult<Vec<Voter>> {
             node: NodeId(member.id),
             locality: Locality { region, zone, host },
             is_leader: member.leader,
-            // Only the leader knows how far a member is behind, and these releases let any member answer.
+            // Assume that every voter is caught up. Only the leader knows a member's lag, and in
+            // older releases any member may have responded.
             is_current: true,
         }
     });

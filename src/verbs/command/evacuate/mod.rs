@@ -1,7 +1,8 @@
-//! `regent evacuate` and `regent failback`: all primaries leave a region or a zone, or return to it.
+//! `regent evacuate` and `regent failback`: move all primaries out of a region or zone, or back
+//! into it. Either operation is called a *move*.
 //!
-//! The leading node carries a move out, and this command follows it. In a cluster below the feature level
-//! of moves the command runs the switchovers itself (`by_client.rs`).
+//! The Raft leader carries out the move, and this command shows its progress. If the cluster's
+//! feature level is too low for that, the command runs the switchovers itself (see `by_client`).
 
 mod by_client;
 pub mod moves;
@@ -21,9 +22,9 @@ use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 
-/// How often a move is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After the last service the leader leaves the area, and sync sets settle, within this time.
+/// Maximum wait, after the last primary has moved, for the Raft leadership and the synchronous
+/// standbys to leave the area too.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Options of `evacuate`.
@@ -113,13 +114,14 @@ struct MoveOptions {
     reason: String,
 }
 
-/// What follows the plan.
+/// Whether an evacuation or failback is carried out, or only planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExecutionMode {
     Run,
-    /// An obstacle is a warning, because scripts rely on exit code 0.
+    /// Only shows the plan. A service that cannot move causes just a warning, because scripts rely
+    /// on exit code 0.
     DryRun,
-    /// A dry run that fails at an obstacle.
+    /// Only shows the plan, and fails if a service cannot move.
     Check,
 }
 
@@ -148,7 +150,7 @@ impl MoveOptions {
     }
 }
 
-/// Runs `evacuate`.
+/// Runs `regent evacuate`.
 pub async fn evacuate(context: &CommandContext, args: EvacuateArgs) -> CliResult {
     context.out.note(crate::command::work::UNLOGGED_TABLES_NOTE);
     let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
@@ -161,7 +163,7 @@ pub async fn evacuate(context: &CommandContext, args: EvacuateArgs) -> CliResult
     .await
 }
 
-/// Runs `failback`.
+/// Runs `regent failback`.
 pub async fn failback(context: &CommandContext, args: FailbackArgs) -> CliResult {
     context.out.note(crate::command::work::UNLOGGED_TABLES_NOTE);
     plan_and_run(
@@ -173,7 +175,8 @@ pub async fn failback(context: &CommandContext, args: FailbackArgs) -> CliResult
     .await
 }
 
-/// Shows the plan and, unless it is a dry run, has it carried out.
+/// Shows the plan of an evacuation or failback and, unless this is a dry run, starts it and waits
+/// for the result.
 async fn plan_and_run(
     context: &CommandContext,
     wish: &MoveRequest,
@@ -230,7 +233,8 @@ fn show_plan(
     Ok(())
 }
 
-/// A plan lacks the services that an interrupted run has moved, but the move still reports them.
+/// Returns the message for a plan without steps. It mentions earlier runs, because a plan omits the
+/// services that an interrupted run has already moved.
 fn empty_plan_message(kind: MoveKind, area: &Area) -> String {
     match kind {
         MoveKind::Failback => format!(
@@ -246,7 +250,8 @@ fn empty_plan_message(kind: MoveKind, area: &Area) -> String {
     }
 }
 
-/// The warning of a dry run about services that cannot move, or the refusal of `--check`.
+/// Returns a warning if a dry run finds services that cannot move. With `--check`, returns an error
+/// instead.
 fn check_obstacles(steps: &[v1::MoveStep], mode: ExecutionMode) -> CliResult<Option<String>> {
     let blocked = steps.iter().filter(|step| !step.obstacle.is_empty()).count();
     let what = format!("{blocked} of {} services cannot move", steps.len());
@@ -260,7 +265,8 @@ fn check_obstacles(steps: &[v1::MoveStep], mode: ExecutionMode) -> CliResult<Opt
     }
 }
 
-/// Tells what happens to each service, until the round is over.
+/// Prints the progress of each service until the evacuation or failback has ended, and returns its
+/// final state.
 async fn wait_for_result(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -307,7 +313,8 @@ async fn wait_for_result(
     }
 }
 
-/// Says whether the area of an evacuation may be switched off.
+/// Reports whether the evacuated area can be powered off. `left` lists what still depends on the
+/// area. For a failback, only returns `moved`.
 async fn report_area_status(
     context: &CommandContext,
     cluster: &ClusterClient,

@@ -1,4 +1,5 @@
-//! `regent moves`: evacuations and failbacks as the nodes keep them.
+//! `regent moves`: lists, shows, resumes, aborts and approves the evacuations and failbacks that
+//! the coordinators have recorded.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +75,7 @@ fn parse_tier_loss_limit(text: &str) -> Result<(u32, u64), String> {
     }
 }
 
-/// Runs a verb of `moves`.
+/// Runs a subcommand of `regent moves`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = &ClusterClient::open(&context.globals)?;
     let seen = match verb {
@@ -248,7 +249,7 @@ pub(super) fn steps_json(steps: &[v1::MoveStep]) -> Vec<Value> {
     steps.iter().map(step).collect()
 }
 
-/// What a step may lose, for people.
+/// Describes, as text, how much data may be lost by moving this service's primary.
 pub(super) fn loss_text(step: &v1::MoveStep) -> String {
     let Some(asked) = &step.approval else {
         return if step.forced { "within loss_bound, or as approved" } else { "none" }.to_owned();

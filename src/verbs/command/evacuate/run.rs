@@ -1,4 +1,5 @@
-//! The switchovers of an evacuation: one alone at first, then several at a time.
+//! Runs the switchovers of a client-side evacuation or failback. The first runs alone as a canary;
+//! the rest run in parallel, at most one for each target host.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,15 +16,17 @@ use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 
-/// How often an operation is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A switchover is given up after five minutes by itself.
+/// Maximum wait for one switchover. It exceeds the five minutes after which a switchover aborts
+/// automatically.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// Moves everything that can move.
+/// Switches over every service that has a target instance, and starts no further switchover after a
+/// failure.
 ///
 /// # Errors
-/// What failed, and how many services were not begun because of it.
+/// Fails if a service cannot move, or if a switchover fails. In the latter case, the error names
+/// the service and counts the switchovers that were not started.
 pub async fn switch_over_all(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -39,7 +42,7 @@ pub async fn switch_over_all(
     let (mut hosts, mut running) = (BTreeSet::new(), FuturesUnordered::new());
     let (mut moved, mut failed) = (0, None);
     loop {
-        // The first one shows whether it works at all.
+        // The first switchover runs alone, to show that switchovers work at all.
         let most = if moved == 0 { 1 } else { parallel };
         while running.len() < most && failed.is_none() {
             let Some(at) = waiting.iter().position(|(_, _, host)| !hosts.contains(host)) else {
@@ -81,7 +84,8 @@ pub async fn switch_over_all(
     }
 }
 
-/// Moves one service, and waits until that is over.
+/// Switches one service over to the instance `to`, waits for the result, and returns the elapsed
+/// time.
 async fn switch_over_service(
     cluster: &ClusterClient,
     step: &MoveStep,
@@ -119,7 +123,7 @@ async fn switch_over_service(
     )))
 }
 
-/// An operation of a service, if it is still kept.
+/// Fetches operation `id` of a service, if the coordinators still store it.
 pub async fn fetch_operation(
     cluster: &ClusterClient,
     service: &str,

@@ -1,5 +1,6 @@
-//! `regent operations ...`: lists, shows, watches and aborts operations of all kinds, and acknowledges
-//! failovers.
+//! `regent operations`: lists, shows, watches and aborts operations such as failovers, restarts and
+//! restores. It also lets an operator acknowledge a failover's data loss, or confirm that its old
+//! primary has stopped.
 
 mod watch;
 
@@ -103,7 +104,7 @@ Examples:
     },
 }
 
-/// Runs a verb of `operations`.
+/// Runs a subcommand of `regent operations`.
 pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = &ClusterClient::open(&context.globals)?;
     match verb {
@@ -168,7 +169,7 @@ async fn acknowledge(
     Ok(())
 }
 
-/// All pages of the operations of one service, or of all.
+/// Fetches all pages of the operations of one service, or of all services if `service` is empty.
 pub async fn fetch(
     cluster: &ClusterClient,
     service: &str,
@@ -185,7 +186,8 @@ pub async fn fetch(
     cluster.list("list the operations", method::LIST_OPERATIONS, request).await
 }
 
-/// A number alone names an operation, unless a service with operations has that name.
+/// Resolves the command's arguments to a service name and an operation ID. A single numeric
+/// argument is an operation ID, unless a service with recorded operations has that name.
 async fn resolve_operation(
     cluster: &ClusterClient,
     service: String,
@@ -221,7 +223,9 @@ async fn show(
     Ok(())
 }
 
-/// The operation that an abort without a number means, if no work is open. `None`: a role change.
+/// Chooses the operation to abort when no ID is given and no restart, reload or reinit is running.
+/// Returns `None` to select the service's failover or switchover, and fails if the choice is
+/// ambiguous.
 fn default_abort_target<'a>(
     service: &str,
     open: &'a [v1::Operation],
@@ -246,7 +250,8 @@ async fn abort(
 ) -> CliResult {
     let mut open = fetch(cluster, &service, Some(u64::MAX), None).await?.operations;
     open.retain(|row| !row.over && row.service == service);
-    // First the work: it would begin its switchover again. Pairs and moves have none.
+    // Abort a restart, reload or reinit first, because it would otherwise start its switchover
+    // again. Active-active pairs and evacuations have no such operations.
     let has_work =
         !service.is_empty() && super::pairs::find(cluster, &service, None).await.is_empty();
     let was_work =
@@ -275,7 +280,8 @@ async fn abort(
         reason,
     };
     let answer = cluster.call(&format!("abort {what}"), method::ABORT_OPERATION, &request).await;
-    // Most work has no role change under way.
+    // An error is expected after aborting a restart, reload or reinit, because usually no
+    // switchover is running.
     let answer = match answer {
         Err(_) if was_work => {
             let open = fetch(cluster, &service, Some(u64::MAX), None).await?.operations;

@@ -1,4 +1,5 @@
-//! `regent operations watch`. The role of a service comes in a stream, and the other operations are polled.
+//! `regent operations watch`: prints the progress of operations as it happens. Failovers and
+//! switchovers of a service arrive on a stream, and all other operations are polled.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -14,10 +15,11 @@ use crate::context::CommandContext;
 use crate::error::{CliErrorKind, CliResult};
 use crate::render::role;
 
-/// A record lists all its stages, so a slower poll would miss none.
+/// Interval between polls. An operation's record lists all its phases, so a longer interval would
+/// not miss any.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the stream has sent last. Each line of JSON repeats it.
+/// The last printed message of the role stream. Every line of JSON output repeats its content.
 type LastRoleMessage = Mutex<v1::WatchOperationsResponse>;
 
 pub(super) async fn run(
@@ -34,8 +36,8 @@ pub(super) async fn run(
     }
 }
 
-/// Prints the present stage of each open operation, and then each new stage. With `last`, the stream has the
-/// role changes.
+/// Prints the current phase of each running operation, and then every new phase. If `last` is
+/// given, failovers and switchovers are skipped, because the role stream reports them.
 async fn poll(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -45,7 +47,7 @@ async fn poll(
     let (mut since, mut printed, mut is_cut_off) = (None, BTreeMap::new(), false);
     loop {
         let all = match super::fetch(cluster, service, since.or(Some(u64::MAX)), None).await {
-            // A watch outlasts a time without a leader.
+            // Keep watching while the coordinators have no Raft leader.
             Err(error) if since.is_some() && error.kind == CliErrorKind::Unreachable => {
                 if !std::mem::replace(&mut is_cut_off, true) {
                     context.out.note("warning: the leading coordinator is unreachable; retrying");
@@ -89,7 +91,8 @@ fn stages_text(row: &v1::Operation, known: usize) -> String {
     lines.join("\n") + &end
 }
 
-/// `operation` is the newest role change, and `changed` the operation that this line is about.
+/// Builds one line of JSON output, in which `operation` is the latest failover or switchover, and
+/// `changed` is the operation that caused this line.
 fn json_line(
     revision: u64,
     seen: &v1::WatchOperationsResponse,
@@ -103,8 +106,9 @@ fn json_line(
     })
 }
 
-/// Each message is the whole of it, so after a break the watch just begins anew elsewhere; what was
-/// printed last is not printed again.
+/// Prints every change of the service's primary or of its failover or switchover. Each message
+/// contains the full state, so a broken stream is simply reopened on another coordinator. Repeated
+/// states are not printed.
 async fn follow_role(
     context: &CommandContext,
     cluster: &ClusterClient,
@@ -126,7 +130,7 @@ async fn follow_role(
             }
         }
         cluster.prefer_next();
-        // A node that ends each watch at once must not be asked in a hot loop.
+        // Avoid a busy loop if a coordinator closes every stream immediately.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

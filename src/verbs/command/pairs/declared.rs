@@ -1,4 +1,4 @@
-//! What `regent services apply` and `delete` do for a pair.
+//! Implements `regent services apply` and `regent services delete` for an active-active pair.
 
 use regent_core::spec::PairSpec;
 use regent_rpc::convert::pairs::pair_spec_to_proto;
@@ -12,7 +12,7 @@ use crate::context::CommandContext;
 use crate::error::CliResult;
 use crate::render::json;
 
-/// Declares a pair.
+/// Creates or updates the declaration of an active-active pair.
 pub async fn apply(
     context: &CommandContext,
     spec: &PairSpec,
@@ -22,7 +22,7 @@ pub async fn apply(
     declare(context, spec, expect, dry_run).await.map(drop)
 }
 
-/// [`apply`], which also returns whether the declaration differs from the stored one.
+/// Does the same as [`apply`], and returns true if the declaration differs from the stored one.
 pub async fn declare(
     context: &CommandContext,
     spec: &PairSpec,

@@ -1,4 +1,5 @@
-//! Pairs of sites, as `partitions` and the verbs of services read and show them.
+//! Reads active-active pairs from the coordinators, for the `partitions` and `services` commands. A
+//! pair consists of two services, called sites.
 
 pub mod declared;
 pub mod show;
@@ -36,8 +37,8 @@ pub async fn get(cluster: &ClusterClient, name: &str) -> CliResult<v1::Pair> {
     list(cluster, name, None).await?.pop().filter(|_| !name.is_empty()).ok_or_else(|| unknown(name))
 }
 
-/// The pair with this name, or all pairs, for verbs that are mainly about services. An older cluster has
-/// none.
+/// Returns the pair called `name`, or all pairs if `name` is empty. Errors yield an empty list,
+/// because the callers mainly deal with services and an older cluster does not support pairs.
 pub async fn find(cluster: &ClusterClient, name: &str, read: Option<v1::Read>) -> Vec<v1::Pair> {
     list(cluster, name, read).await.unwrap_or_default()
 }

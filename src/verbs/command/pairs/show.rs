@@ -1,4 +1,5 @@
-//! Pairs and their approval requests, for operators and for programs.
+//! Renders active-active pairs and their approval requests as text and JSON. A site is one half of
+//! a pair.
 
 use regent_cli_base::page::pluralize;
 use regent_rpc::convert::string_enums::Phase;
@@ -11,7 +12,7 @@ use crate::error::{CliError, CliResult};
 use crate::render::table::TextTable;
 use crate::render::{approval_request, role, text};
 
-/// A pair for programs.
+/// Returns the JSON representation of a pair.
 pub fn as_json(pair: &v1::Pair) -> Value {
     let spec = pair.spec.clone().unwrap_or_default();
     let partitions = spec.partitions.iter().zip(&pair.partitions).map(|(one, now)| {
@@ -48,13 +49,14 @@ pub fn as_json(pair: &v1::Pair) -> Value {
     })
 }
 
-/// The state of a site, with its reason and its problem.
+/// Formats the state of a site, followed by its reason and its problem in parentheses.
 pub fn state_text(site: &v1::PairSite) -> String {
     let more = [&site.why, &site.problem].into_iter().filter(|it| !it.is_empty());
     more.fold(site.state.clone(), |text, more| format!("{text} ({more})"))
 }
 
-/// What a takeover waits for, or what it has cost.
+/// Describes what the pair's site takeover is waiting for, or how many transactions it lost.
+/// Returns `None` if there is nothing to report.
 pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
     let open = pair.takeover.as_ref()?;
     let v1::Operation { service, id, from, wanted: target_site, out, .. } = open;
@@ -112,7 +114,7 @@ fn as_text(pair: &v1::Pair) -> String {
     format!("{partitions}\n{sites}{takeover}{differs}")
 }
 
-/// Prints pairs.
+/// Prints the partitions and sites of each pair.
 pub fn print_pairs(context: &CommandContext, pairs: &[v1::Pair]) {
     context.out.print(
         || json!({ "pairs": Value::from_iter(pairs.iter().map(as_json)) }),
@@ -123,7 +125,7 @@ pub fn print_pairs(context: &CommandContext, pairs: &[v1::Pair]) {
     );
 }
 
-/// Prints what approvers are asked about a pair.
+/// Prints the pair's open approval request for a site takeover, or fails if there is none.
 pub fn print_approval_request(context: &CommandContext, pair: &v1::Pair) -> CliResult {
     let open = pair.takeover.as_ref().filter(|it| !it.over && it.to.is_empty());
     let Some((open, asked)) = open.and_then(|it| Some((it, it.approval.as_ref()?))) else {

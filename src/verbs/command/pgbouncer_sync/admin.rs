@@ -1,4 +1,5 @@
-//! PgBouncer's console.
+//! Client for PgBouncer's admin console, which sends `PAUSE`, `RELOAD_TIMEOUT`, `KILL` and
+//! `RESUME`.
 
 use std::time::Duration;
 
@@ -6,12 +7,14 @@ use tokio_postgres::{Client, Config, NoTls};
 
 use crate::error::{CliError, CliResult};
 
-/// PgBouncer answers its console in its event loop; PAUSE alone takes longer.
+/// Timeout for connecting and for every command except `PAUSE`. It can be short, because PgBouncer
+/// answers directly from its event loop.
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long PAUSE may still take once there is a new primary: sessions of the old one are over.
+/// Time that a pending `PAUSE` gets to finish once there is a new primary, before clients are
+/// killed.
 const PAUSE_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
-/// How to reach it, and for which databases.
+/// Connection settings for PgBouncer's admin console, and the databases that commands apply to.
 #[derive(Clone)]
 pub struct AdminConsole {
     config: Config,
@@ -19,17 +22,17 @@ pub struct AdminConsole {
 }
 
 impl AdminConsole {
-    /// From a connection string.
+    /// Creates a console client from the connection string `text`.
     ///
     /// # Errors
-    /// It is none.
+    /// Fails if `text` is not a valid connection string.
     pub fn new(text: &str, databases: Vec<String>) -> CliResult<Self> {
         let mut config: Config = text.parse().map_err(|error: tokio_postgres::Error| {
             CliError::usage("--admin is not a valid connection string").because(error.to_string())
         })?;
         config.dbname("pgbouncer").connect_timeout(CONSOLE_TIMEOUT);
-        // The environment may have the password, as with libpq: every user of this machine can see
-        // arguments.
+        // Like libpq, accept the password from the environment, because every user of the host can
+        // read command-line arguments.
         if let (None, Ok(password)) = (config.get_password(), std::env::var("PGPASSWORD")) {
             config.password(password);
         }
@@ -45,11 +48,11 @@ impl AdminConsole {
         Ok(client)
     }
 
-    /// Asks PgBouncer to hold its clients. The returned future ends when all server connections are
-    /// free.
+    /// Connects to the console and returns a future that pauses every database. The future
+    /// completes when all server connections have been released.
     pub async fn pause(&self) -> Result<impl Future<Output = Result<(), String>> + use<>, String> {
-        // One connection for each database. The console takes one command at a time on a
-        // connection, and a PAUSE that waits must not block the others.
+        // Use one connection per database. The console runs one command at a time per connection,
+        // so a waiting `PAUSE` would block the others.
         let opened = self.databases.iter().map(|_| self.open());
         let clients = futures::future::try_join_all(opened).await?;
         let databases = self.databases.clone();
@@ -60,17 +63,17 @@ impl AdminConsole {
         })
     }
 
-    /// Makes PgBouncer read its files again.
+    /// Makes PgBouncer reload its configuration files.
     pub async fn reload(&self) -> Result<(), String> {
         run_command(&self.open().await?, "RELOAD").await
     }
 
-    /// Lets clients go on.
+    /// Resumes the paused clients of every database.
     pub async fn resume(&self) -> Result<(), String> {
         let client = self.open().await?;
         for name in &self.databases {
             match run_command(&client, &format!("RESUME \"{name}\"")).await {
-                // It was never paused, or no client has used it yet.
+                // The database was never paused, or no client has used it yet.
                 Err(why) if why.contains("not paused") => {}
                 other => other?,
             }
@@ -78,7 +81,7 @@ impl AdminConsole {
         Ok(())
     }
 
-    /// Ends the clients of each database that still has a server connection in use.
+    /// Disconnects the clients of each database that still has a server connection.
     pub async fn kill_stuck_clients(&self) -> Result<(), String> {
         let client = self.open().await?;
         for name in &self.databases {
@@ -89,7 +92,7 @@ impl AdminConsole {
         Ok(())
     }
 
-    /// Whether no client uses a server connection of `name`, now or in a moment.
+    /// True if database `name` has no server connections, now or within `PAUSE_GRACE_PERIOD`.
     async fn is_drained(&self, client: &Client, name: &str) -> bool {
         let until = tokio::time::Instant::now() + PAUSE_GRACE_PERIOD;
         loop {
@@ -114,7 +117,7 @@ impl AdminConsole {
 async fn pause_one(client: &Client, name: &str) -> Result<(), String> {
     match client.simple_query(&format!("PAUSE \"{name}\"")).await {
         Ok(_) => Ok(()),
-        // Another program paused it, or this one before it was started again.
+        // Another program, or an earlier run of this one, has already paused the database.
         Err(error) if error_message(&error).contains("already") => Ok(()),
         Err(error) => Err(error_message(&error)),
     }

@@ -1,4 +1,4 @@
-//! The file of PgBouncer's databases.
+//! Generates and atomically replaces the file that contains PgBouncer's database entries.
 
 use std::path::Path;
 
@@ -9,10 +9,11 @@ use regent_rpc::pb::v1;
 
 use crate::error::{CliError, CliResult};
 
-/// Refuses what would end a line of the file, or is no name in the console's language.
+/// Checks that the database names, the read suffix and the settings are safe to use in the
+/// databases file and in admin console commands.
 ///
 /// # Errors
-/// Which one.
+/// Returns a usage error that identifies the invalid value.
 pub fn validate_options(names: &[String], read_ending: Option<&str>, settings: &str) -> CliResult {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let odd = |name: &&String| name.is_empty() || !name.chars().all(is_plain);
@@ -39,7 +40,7 @@ pub fn validate_options(names: &[String], read_ending: Option<&str>, settings: &
     Ok(())
 }
 
-/// Its text.
+/// Returns the database entries that send clients to the primary at `address`.
 pub fn primary_entries(
     service: &ServiceName,
     routes: &v1::Routes,
@@ -54,7 +55,8 @@ pub fn primary_entries(
     pgbouncer::render_databases(service, epoch, names, address, settings)
 }
 
-/// The lines for sessions that read: at the nearest standbys, or at the primary if there are none.
+/// Returns the database entries for read-only sessions. They point to the nearest standbys, or to
+/// the primary if there are none.
 pub fn read_only_entries(
     routes: &v1::Routes,
     names: &[String],
@@ -70,11 +72,10 @@ pub fn read_only_entries(
     pgbouncer::render_read_databases(names, ending, &addresses, settings)
 }
 
-/// Replaces the content of the file by `text`, so that no reader ever sees half of it. Returns
-/// whether the content changed.
+/// Atomically replaces the file's content with `text`, and returns true if the content changed.
 ///
 /// # Errors
-/// It cannot be written: which file, and why.
+/// Returns the path and the cause if the file cannot be written.
 pub fn replace(path: &Path, text: &str) -> Result<bool, String> {
     if std::fs::read_to_string(path).is_ok_and(|was| was == text) {
         return Ok(false);

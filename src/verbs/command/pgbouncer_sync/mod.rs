@@ -1,14 +1,14 @@
-//! `regent pgbouncer-sync`: PgBouncer holds its clients while no instance takes writes, and lets
-//! them go on at the new primary.
+//! `regent pgbouncer-sync`: pauses PgBouncer's clients while no instance accepts writes, and
+//! resumes them on the new primary.
 //!
 //! ```text
-//! no instance takes writes ── PAUSE ── all server connections are free: acknowledged
-//! an instance takes writes ── file of databases ── RELOAD ── (KILL, if PAUSE hangs) ── RESUME
+//! no primary  ── PAUSE ── all server connections released ── acknowledge the routes
+//! new primary ── write databases file ── RELOAD ── (KILL, if PAUSE hangs) ── RESUME
 //! ```
 //!
-//! Clients must not wait for ever. After `--pause-limit` without a new primary they go on to the
-//! old one, and get whatever that instance answers. This process may be ended and started at any
-//! time: it begins with what the nodes say now.
+//! If no new primary appears within `--pause-limit`, clients are resumed on the old address, so
+//! that they do not wait forever. The process can be restarted at any time, because it starts from
+//! the coordinators' current routes.
 
 mod admin;
 mod file;
@@ -30,7 +30,7 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::render::text;
 
-/// Pause between two tries to reach a PgBouncer that does not answer.
+/// Delay before retrying a PgBouncer command that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Options of `pgbouncer-sync`.
@@ -86,14 +86,14 @@ pub struct Args {
     pub name: Option<String>,
 }
 
-/// What the routes ask of PgBouncer.
+/// The action that the current routes require of PgBouncer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RouteAction {
-    /// Clients go there.
+    /// Send clients to the primary at this address.
     Serve(String),
-    /// Clients wait.
+    /// Pause clients, because no instance accepts writes.
     Hold,
-    /// What was done before stands, because this node cannot prove anything.
+    /// Change nothing, because the coordinator cannot confirm whether a primary accepts writes.
     Leave,
 }
 
@@ -105,7 +105,7 @@ fn required_action(routes: &v1::Routes) -> RouteAction {
     }
 }
 
-/// Runs it until it is told to end.
+/// Keeps PgBouncer in sync with the service's routes until a stop signal arrives.
 pub async fn run(context: &CommandContext, mut args: Args) -> CliResult {
     let service = service_name("service", &args.service).map_err(|bad| {
         CliError::usage(format!("{:?} is not a valid service name", args.service))
@@ -124,12 +124,12 @@ pub async fn run(context: &CommandContext, mut args: Args) -> CliResult {
     let mut follower = RouteFollower::new(&cluster, subscription);
     let mut sync = PgBouncerSync::new(context, &args, service, admin);
     let ended = loop {
-        // Slow work is done after this `select!`, because it may drop any of its branches half-way.
+        // Slow work happens after this `select!`, because `select!` can cancel a branch midway.
         let mut paused = None;
         tokio::select! {
             next = follower.next() => match next {
                 Ok((_, routes)) => sync.pending_routes = Some(routes),
-                // This process goes on without the nodes, as PgBouncer does.
+                // Keep running while the coordinators are unreachable, as PgBouncer does.
                 Err(error) if error.kind == CliErrorKind::Unreachable => {
                     tracing::warn!(%error, "no coordinator is reachable; retrying");
                 }
@@ -151,7 +151,7 @@ pub async fn run(context: &CommandContext, mut args: Args) -> CliResult {
             ApplyOutcome::Unproven => follower.switch_coordinator().await,
         }
     };
-    // This process ends and could not let clients go on later, so they must not be held.
+    // Resume paused clients before exiting, because nothing would resume them afterwards.
     if sync.paused_since.is_some()
         && let Err(why) = sync.admin.resume().await
     {
@@ -163,45 +163,48 @@ pub async fn run(context: &CommandContext, mut args: Args) -> CliResult {
     ended
 }
 
-/// How far PAUSE is.
+/// Progress of PgBouncer's `PAUSE` command.
 enum PauseProgress {
-    /// Not asked for.
+    /// No `PAUSE` is in effect or in progress.
     No,
-    /// It waits for the last server connection.
+    /// `PAUSE` is waiting for the last server connection to be released.
     Pending(JoinHandle<Result<(), String>>),
-    /// No client goes on.
+    /// `PAUSE` has completed, so no client can run a query.
     Done,
 }
 
-/// What came of the newest table.
+/// Result of an attempt to apply the latest routes to PgBouncer.
 enum ApplyOutcome {
-    /// PgBouncer does what it says.
+    /// PgBouncer now follows these routes.
     Applied(Box<v1::Routes>),
-    /// Not yet, or it was done before.
+    /// There was nothing to apply, or applying has not finished yet.
     Nothing,
-    /// The node cannot prove anything.
+    /// The coordinator cannot confirm the write route, so another coordinator should be tried.
     Unproven,
 }
 
-/// PgBouncer, and what it was told.
+/// Applies routes to one PgBouncer, and tracks what that PgBouncer has loaded and whether it is
+/// paused.
 struct PgBouncerSync<'a> {
     context: &'a CommandContext,
     args: &'a Args,
     service: ServiceName,
     admin: AdminConsole,
-    /// The newest table, while PgBouncer does not do what it says.
+    /// The latest routes, or `None` if they need no further action.
     pending_routes: Option<v1::Routes>,
-    /// The address that it has surely read from its file.
+    /// The primary address that PgBouncer is known to have loaded from the databases file. `None`
+    /// before the first reload.
     loaded_address: Option<String>,
-    /// The file has changed since PgBouncer read it.
+    /// True if the databases file has changed since PgBouncer last read it.
     needs_reload: bool,
     pause: PauseProgress,
-    /// Since when PgBouncer may hold clients. An earlier run of this verb may have paused it.
+    /// Time since which clients may have been paused, or `None` if they are not paused. It is set
+    /// at startup, because an earlier run of this command may have left PgBouncer paused.
     paused_since: Option<Instant>,
-    /// Clients were held for the longest allowed time. They are not held again before an instance
-    /// takes writes.
+    /// True if `--pause-limit` has expired. Clients are then not paused again until an instance has
+    /// accepted writes.
     limit_passed: bool,
-    /// No new try before this time, because PgBouncer refused something.
+    /// Earliest time for the next attempt after a PgBouncer command has failed.
     retry_at: Instant,
 }
 
@@ -228,8 +231,8 @@ impl<'a> PgBouncerSync<'a> {
         }
     }
 
-    /// Returns when something is to be done without news from the nodes. The result is what PAUSE
-    /// said at its end.
+    /// Waits until a pending `PAUSE` finishes, the pause limit expires or a retry is due. Returns
+    /// the result of `PAUSE` in the first case, and `None` otherwise.
     async fn wait_for_event(&mut self) -> Option<Result<(), String>> {
         let limit =
             self.paused_since.map(|since| (since + self.args.pause_limit).max(self.retry_at));
@@ -253,19 +256,20 @@ impl<'a> PgBouncerSync<'a> {
         }
     }
 
-    /// PAUSE has come to its end.
+    /// Records the result of a finished `PAUSE`, and resumes the clients if it failed.
     async fn finish_pause(&mut self, pause_result: Result<(), String>) {
         match pause_result {
             Ok(()) => self.pause = PauseProgress::Done,
             Err(why) => {
                 tracing::warn!(why, "could not pause PgBouncer; resuming its clients");
-                // Some of several databases may be paused already.
+                // With several databases, some may have been paused before the failure.
                 self.resume_clients().await;
             }
         }
     }
 
-    /// Lets clients go on where they were; what fails is tried again.
+    /// Resumes the clients without changing the primary's address. A failure is logged and retried
+    /// later.
     async fn resume_clients(&mut self) {
         self.retry_at = Instant::now() + RETRY_DELAY;
         match self.admin.resume().await {
@@ -274,7 +278,7 @@ impl<'a> PgBouncerSync<'a> {
         }
     }
 
-    /// Lets clients go on once they have been held for the longest allowed time.
+    /// Resumes the clients if they have been paused for `--pause-limit`.
     async fn enforce_pause_limit(&mut self) {
         let limit = self.args.pause_limit;
         let is_over = self.paused_since.is_some_and(|since| since.elapsed() >= limit);
@@ -288,7 +292,7 @@ impl<'a> PgBouncerSync<'a> {
         }
     }
 
-    /// Makes PgBouncer do what the newest table says.
+    /// Applies the pending routes to PgBouncer, unless a retry delay is still running.
     async fn apply_routes(&mut self) -> ApplyOutcome {
         if Instant::now() < self.retry_at {
             return ApplyOutcome::Nothing;
@@ -317,7 +321,8 @@ impl<'a> PgBouncerSync<'a> {
     }
 
     async fn pause_clients(&mut self, routes: &v1::Routes) -> Result<bool, String> {
-        // PgBouncer does not start without its file, and there may never have been a primary.
+        // PgBouncer cannot start without the databases file, so write it even if there has never
+        // been a primary.
         if let Some(one) = routes.instances.first()
             && !self.args.databases_file.exists()
         {
@@ -326,7 +331,7 @@ impl<'a> PgBouncerSync<'a> {
         match self.pause {
             PauseProgress::Done => Ok(true),
             PauseProgress::Pending(_) => Ok(false),
-            // Nothing is acknowledged, because PgBouncer holds no clients.
+            // Do not acknowledge the routes, because the clients are no longer paused.
             PauseProgress::No if self.limit_passed => {
                 self.retry_at = Instant::now() + RETRY_DELAY;
                 Ok(false)
@@ -351,8 +356,9 @@ impl<'a> PgBouncerSync<'a> {
             self.admin.reload().await?;
             self.needs_reload = false;
         }
-        // PAUSE has not ended, and the address is a new one: a client waits for the old server,
-        // which may never answer. With the same address, no client has to be ended.
+        // If `PAUSE` is still pending and the address has changed, a client is waiting for the old
+        // server, which may never respond. If the address is unchanged, no client needs to be
+        // disconnected.
         if moved && self.loaded_address.is_some() && matches!(self.pause, PauseProgress::Pending(_))
         {
             self.admin.kill_stuck_clients().await?;

@@ -1,4 +1,5 @@
-//! Makes the page of a post-mortem: its summary, the order of its sections, and its fields for programs.
+//! Assembles the post-mortem page: the summary, the sections in order, and the machine-readable
+//! JSON data.
 
 use std::collections::BTreeSet;
 
@@ -76,7 +77,8 @@ fn summary(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<String>
     let (row, mut all) = (&sources.operation, Vec::new());
     let kind = wording::kind(row);
     if row.kind() == OperationKind::Failover {
-        // The outage knows the first cause, also where an operator began the failover.
+        // Prefer the outage record, which has the original cause even if an operator started the
+        // failover.
         all.extend(wording::cause(impact.main_outage.map_or(&row.verdict, |it| &it.row.cause)));
     }
     all.push(match row.reason.as_str() {

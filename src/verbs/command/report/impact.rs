@@ -1,6 +1,5 @@
-//! What an operation cost: time without writes and lost commits, against the targets.
-//!
-//! A figure that nothing has measured is `None`, and never 0.
+//! Computes the cost of an operation (write downtime and lost commits), and compares it with the
+//! RTO and RPO targets. A value that was not measured is `None`, never 0.
 
 use regent_cli_base::page::{KeyFigure, StatusColor, format_duration, pluralize};
 use regent_core::role::CompletenessProof;
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 use super::sources::ReportSources;
 use crate::render::role::is_role_change;
 
-/// One recorded outage, with the targets of its service.
+/// A recorded write outage, together with the RTO and RPO targets of its service.
 #[derive(Clone, Copy)]
 pub struct Outage<'a> {
     pub service: &'a str,
@@ -25,22 +24,26 @@ impl Outage<'_> {
         self.time.until_ms.saturating_sub(self.time.from_ms)
     }
 
-    /// `None`: an operator began the outage, or [`Self::began_unseen`].
+    /// Returns the time taken to detect the failure. `None` if an operator caused the outage, or if
+    /// its real start is unknown.
     pub fn detect_ms(&self) -> Option<u64> {
         let is_asked = matches!(self.row.cause(), Cause::Switchover | Cause::Operator);
         (!is_asked && self.row.detect_ms > 0).then_some(self.row.detect_ms)
     }
 
-    /// A new leader has had no good report of the primary, so its record begins with the detection.
+    /// True if the outage began earlier than recorded. A newly elected Raft leader has never seen a
+    /// healthy report from the primary, so it records the outage only from the detection.
     fn is_start_unknown(&self) -> bool {
         self.row.detect_ms == 0
             && !matches!(self.row.cause(), Cause::Switchover | Cause::Operator | Cause::Drill)
     }
 
-    /// As in `regent slo report`, time in a maintenance window does not count.
+    /// Returns whether the outage met the RTO target, or `None` if there is no target or the answer
+    /// is unknown. As in `regent slo report`, time in a maintenance window is excluded.
     fn is_rto_met(&self) -> Option<bool> {
         let is_met = self.length_ms().saturating_sub(self.row.planned_ms) <= self.targets.rto_ms?;
-        // A lower bound can only prove a miss.
+        // If the start is unknown, the length is only a lower bound, which can prove a miss but not
+        // a success.
         (!is_met || !self.is_start_unknown()).then_some(is_met)
     }
 
@@ -57,15 +60,17 @@ impl Outage<'_> {
     }
 }
 
-/// The figures of one operation.
+/// The downtime and data loss of one operation.
 pub struct OperationImpact<'a> {
     sources: &'a ReportSources,
-    /// The outages that touch the operation, or the outage that it ended.
+    /// The outages that overlap the outage ended by this operation or, if it ended none, the
+    /// operation itself.
     pub outages: Vec<Outage<'a>>,
     /// The outage that the operation ended, or else the longest one.
     pub main_outage: Option<Outage<'a>>,
     pub downtime_ms: Option<u64>,
-    /// The log has granted the role, so both proofs and the bound are final.
+    /// True if the Raft log has made an instance the new primary, so that the safety proofs and the
+    /// loss bound are final.
     pub is_granted: bool,
     loss_bound: v1::Loss,
     targets: v1::RecoveryTargets,
@@ -90,7 +95,7 @@ impl<'a> OperationImpact<'a> {
             }));
         }
         let own = outages.iter().copied().find(|it| it.row.operation == row.id);
-        // An outage during the repair is another incident.
+        // An outage that begins while the standbys rejoin the new primary is a separate incident.
         let end = row
             .history
             .iter()
@@ -117,7 +122,9 @@ impl<'a> OperationImpact<'a> {
         self.main_outage?.is_rto_met()
     }
 
-    /// The target is a time and a rewind counts transactions, so the bound is what is compared.
+    /// Returns whether the loss bound meets the RPO target, or `None` without a target or a new
+    /// primary. The measured loss cannot be compared, because it is a number of transactions and
+    /// the target is a time.
     fn is_rpo_met(&self) -> Option<bool> {
         let target = self.targets.rpo_ms.filter(|_| self.is_granted)?;
         Some(self.loss_bound.ms.is_some_and(|ms| ms <= target))
@@ -128,8 +135,9 @@ impl<'a> OperationImpact<'a> {
             || self.outages.iter().any(|it| !it.row.missed.is_empty())
     }
 
-    /// The counts of instances overlap, so the largest one counts. It is exact (`true`) only with a whole
-    /// count of the old primary, which may have had more than any standby.
+    /// Returns the number of transactions that rewinds discarded, and whether that number is exact.
+    /// The counts of different instances overlap, so the largest is used. It is exact only if the
+    /// old primary reported a complete count, because it may have had more WAL than any standby.
     fn discarded_transactions(&self) -> Option<(u64, bool)> {
         let row = &self.sources.operation;
         let all = row.measured_losses.iter();
@@ -148,7 +156,8 @@ impl<'a> OperationImpact<'a> {
         ))
     }
 
-    /// The new primary has the whole WAL of the old one, so no rewind will count anything.
+    /// True if the new primary has all the WAL of the old one, so that no rewind will discard
+    /// anything.
     fn has_all_wal(&self) -> bool {
         let proofs = [
             CompletenessProof::HoldsResign,
@@ -158,7 +167,7 @@ impl<'a> OperationImpact<'a> {
         proofs.iter().any(|proof| proof.as_str() == self.sources.operation.complete)
     }
 
-    /// Why there is no time without writes: in a few words, and as a sentence.
+    /// Explains why no downtime figure is available, both as a short label and as a sentence.
     fn missing_downtime_reason(&self) -> (&'static str, &'static str) {
         let ReportSources { operation, recoveries, health, .. } = self.sources;
         if recoveries.is_empty() {
@@ -230,7 +239,7 @@ impl<'a> OperationImpact<'a> {
         all
     }
 
-    /// The time without writes, for the summary.
+    /// Returns the sentences of the report's summary that describe the write downtime.
     pub fn downtime_sentences(&self) -> Vec<String> {
         let Some(down) = self.downtime_ms.map(format_duration) else {
             return vec![self.missing_downtime_reason().1.to_owned()];
@@ -264,7 +273,7 @@ impl<'a> OperationImpact<'a> {
         all
     }
 
-    /// The loss of a granted role change, for the summary.
+    /// Returns the sentences of the report's summary that describe the data loss of a promotion.
     pub fn loss_sentences(&self) -> Vec<String> {
         let bound = match self.loss_bound.ms {
             Some(0) => return vec!["No acknowledged write was lost.".to_owned()],

@@ -1,6 +1,8 @@
-//! `regent report`: drafts the post-mortem of an operation (docs/reports.md).
+//! `regent report`: generates the post-mortem of an operation, such as a failover
+//! (docs/reports.md).
 //!
-//! `sources` and `trail` read from the nodes. The other files are pure, and turn that into a page.
+//! `sources` and `trail` read the data from the coordinators. The other modules do no I/O, and turn
+//! that data into a page.
 
 mod compose;
 mod impact;
@@ -46,7 +48,6 @@ enum ReportFormat {
     Json,
 }
 
-/// Prints the report.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let out = match args.format {
         Some(ReportFormat::Json) => Output { format: render::OutputFormat::Json },
@@ -66,10 +67,12 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// The report of operation `id`. With a service, 0 names its newest operation.
+/// Generates the report of operation `id`. If a service is given, an `id` of 0 selects its latest
+/// operation.
 ///
 /// # Errors
-/// The operation cannot be read. If any other source cannot, the page says so.
+/// Fails if the operation cannot be read. Any other data that cannot be read is noted in the report
+/// instead.
 pub async fn generate(
     cluster: &ClusterClient,
     service: Option<&str>,

@@ -1,4 +1,5 @@
-//! The sections of a post-mortem below its timeline. `None`: this operation has no such section.
+//! Builds the sections that follow the timeline in a post-mortem. A function returns `None` if its
+//! section does not apply to the operation.
 
 use regent_cli_base::page::{
     ReportBlock, ReportSection, format_date_time, format_duration, format_event_time,
@@ -69,7 +70,7 @@ pub fn outages(sources: &ReportSources, impact: &OperationImpact<'_>) -> Option<
     }
     impact.outages.iter().find(|it| it.row.operation != sources.operation.id)?;
     let rows = impact.outages.iter().map(|it| {
-        // Only a role change has a bound. A restore discards data on purpose.
+        // Only a failover or switchover has a loss bound. A restore discards data intentionally.
         let (operation, bound) = match it.row.operation {
             0 => Default::default(),
             id => (id.to_string(), it.row.lost_ms.map_or("no bound".to_owned(), format_duration)),
@@ -93,7 +94,8 @@ pub fn outages(sources: &ReportSources, impact: &OperationImpact<'_>) -> Option<
     Some(ReportSection::new("Outages", [ReportBlock::table(head, rows), more]))
 }
 
-/// Who answered a request, how, and why. The deciding yes is one of the votes.
+/// Returns one row (approver, decision, reason) per answer to an approval request. The final
+/// approval is already among the votes, so it is not repeated.
 pub fn answer_rows(asked: &v1::Approval) -> Vec<[String; 3]> {
     let votes = asked.terms.iter().flat_map(|terms| &terms.votes).map(|vote| {
         let said = if vote.unproven_fence {
@@ -199,7 +201,8 @@ pub fn operation_record(sources: &ReportSources) -> ReportSection {
     )
 }
 
-/// What a post-mortem needs and Regent cannot know.
+/// Returns the questions that the post-mortem's author must answer, such as the root cause. Only
+/// failovers and takeovers have this section.
 pub fn open_questions(row: &v1::Operation) -> Option<ReportSection> {
     let questions = [
         ("Root cause", "Regent saw the symptom. What led to it?"),

@@ -1,4 +1,5 @@
-//! Reads all that a report is made of. Only the operation itself is essential.
+//! Reads the data for a report from the coordinators. Only the operation itself is required; any
+//! other read that fails is noted in the report.
 
 use std::collections::BTreeMap;
 
@@ -14,52 +15,53 @@ use crate::command::operations;
 use crate::connect::ClusterClient;
 use crate::error::{CliError, CliResult};
 
-/// A period that has every outage that the nodes keep.
+/// Query period that is long enough to include every outage that the coordinators retain.
 const FULL_HISTORY_DAYS: u32 = 36_500;
 
-/// What the nodes know of one operation.
+/// All the data that the coordinators returned about one operation.
 #[derive(Debug, Default)]
 pub struct ReportSources {
     pub operation: v1::Operation,
     pub origin: ReportOrigin,
     pub generated_at_ms: u64,
-    /// Targets and outages of its services. A pair of sites has none.
+    /// Recovery targets and outages of the affected services. Empty for an active-active pair.
     pub recoveries: Vec<v1::Recovery>,
-    /// Its service at present.
+    /// Current health of the operation's service, if available.
     pub health: Option<v1::ServiceHealth>,
-    /// The services of an evacuation or a failback.
+    /// One entry for each service that an evacuation or a failback moves.
     pub steps: Vec<v1::MoveStep>,
     pub drill: Option<v1::Drill>,
     pub trail: AuditTrail,
-    /// The sources that could not be read, by their names in JSON.
+    /// Errors of the sources that could not be read, keyed by the source's name in the JSON output.
     pub read_errors: BTreeMap<&'static str, CliError>,
 }
 
 impl ReportSources {
-    /// When the operation began; 0: unknown.
+    /// Returns the wall-clock time at which the operation began, or 0 if it is unknown.
     pub fn began_at_ms(&self) -> u64 {
         self.operation.history.first().map_or(0, |stage| stage.at_ms)
     }
 
-    /// The last stage of an operation that is over.
+    /// Returns the operation's last phase, or `None` if the operation is still running.
     pub fn final_phase(&self) -> Option<&v1::PhaseBegan> {
         self.operation.history.last().filter(|_| self.operation.over)
     }
 
-    /// Whether the operation works on this service or pair.
+    /// True if the operation affects the service or active-active pair called `name`.
     pub fn concerns(&self, name: &str) -> bool {
         !name.is_empty() && self.operation.service == name
             || self.steps.iter().any(|step| step.service == name)
     }
 
-    /// The newest approval request of each service.
+    /// Returns the latest approval request of each affected service, with the service's name.
     pub fn approvals(&self) -> impl Iterator<Item = (&str, &v1::Approval)> {
         let own = (&self.operation.service, &self.operation.approval);
         let all = self.steps.iter().map(|step| (&step.service, &step.approval)).chain([own]);
         all.filter_map(|(service, asked)| Some((service.as_str(), asked.as_ref()?)))
     }
 
-    /// Why the report lacks a source, as a sentence.
+    /// Returns a sentence that explains why `source` could not be read, or `None` if the read
+    /// succeeded.
     pub fn read_error_text(&self, source: &str) -> Option<String> {
         let error = self.read_errors.get(source)?;
         let why = match error.code {
@@ -122,7 +124,8 @@ pub async fn read(
     Ok(all)
 }
 
-/// Takes "not found" as an empty answer. A pair of sites, for one, has operations and is no service.
+/// Treats "not found" as an empty result. For example, an active-active pair has operations, but is
+/// not found as a service.
 fn default_if_not_found<T: Default>(answer: CliResult<T>) -> CliResult<T> {
     match answer {
         Err(error) if error.code == Some(Code::NotFound) => Ok(T::default()),
@@ -149,7 +152,8 @@ fn not_found(what: String) -> CliError {
     CliError { code: Some(Code::NotFound), ..CliError::refused(what).hint(hint) }
 }
 
-/// The operation with this id, or else the newest one of a service that has the number as its name.
+/// Returns the operation with this id or, failing that, the latest operation of a service whose
+/// name is this number.
 async fn find(cluster: &ClusterClient, id: u64) -> CliResult<v1::Operation> {
     let (all, name) =
         (operations::fetch(cluster, "", None, None).await?.operations, id.to_string());

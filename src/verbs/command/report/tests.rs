@@ -1,4 +1,5 @@
-//! Reports of made-up records: what is unknown stays unknown, and the right audit records are found.
+//! Tests `regent report` on synthetic records. A report must find the relevant audit records, and
+//! must show unknown values as unknown.
 
 use std::cell::Cell;
 

@@ -1,4 +1,4 @@
-//! Puts an operation's stages, its outage and its approvals on one time axis.
+//! Merges an operation's phases, its outage and its approvals into one timeline.
 
 use regent_cli_base::page::{StatusColor, TimelineEvent, format_duration};
 
@@ -13,7 +13,8 @@ fn event(at_ms: u64, name: &str, text: impl Into<String>, tone: StatusColor) -> 
     TimelineEvent { at_ms, took_ms: None, name: name.to_owned(), text: text.into(), tone }
 }
 
-/// The stages keep the order of the log, even where the clocks of two leaders disagree.
+/// Returns the timeline events in order. Phases keep their Raft log order, even if the clocks of
+/// two successive leaders disagree.
 pub fn events(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<TimelineEvent> {
     let row = &sources.operation;
     let mut all = Vec::new();
@@ -58,14 +59,17 @@ pub fn events(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<Time
         later.push(event(outage.time.until_ms, "outage ended", text, StatusColor::Good));
     }
     for one in later {
-        // The entry with the last yes also begins the next stage.
+        // The log entry with the final approval also starts the next phase, so at equal times the
+        // approval is listed first.
         let before_ms = one.at_ms + u64::from(one.name != APPROVAL_ANSWERED);
         all.insert(all.iter().take_while(|it| it.at_ms < before_ms).count(), one);
     }
     all
 }
 
-/// Only the audit chain has the times of answers, of earlier requests and of rewinds.
+/// Returns the events for approval requests and their answers, held-back failovers and measured
+/// losses. Most come from the audit log, which alone has the times of answers, earlier requests and
+/// rewinds.
 fn decision_events(sources: &ReportSources) -> Vec<TimelineEvent> {
     let requests = sources.approvals().filter_map(|(service, asked)| {
         let text = format!("Request {} for {service}.", asked.id);

@@ -1,7 +1,7 @@
 //! Finds the audit records of an operation.
 //!
-//! An operation knows revisions, and the chain is read by record numbers. Both only grow, so a bisection
-//! finds the first record without reading a chain of years.
+//! An operation refers to Raft log revisions, but the audit log is read by record number. Both only
+//! increase, so a binary search finds the first record without reading years of history.
 
 use regent_rpc::pb::v1;
 
@@ -11,18 +11,21 @@ use crate::connect::ClusterClient;
 use crate::error::{CliError, CliResult};
 use crate::render::json;
 
-/// Records in one request.
+/// Number of audit records fetched per request.
 const BATCH_SIZE: u64 = 1_000;
-/// A long operation in a busy cluster must not export the whole chain.
+/// Limit on the number of batches, so that a long operation in a busy cluster does not read the
+/// entire audit log.
 const MAX_BATCHES: usize = 50;
-/// Nobody reads more records in a report.
+/// Maximum number of audit records in a report.
 const MAX_RECORDS: usize = 500;
 
-/// The records about an operation's services, from its first entry to its last, and its measured losses.
+/// The audit records about an operation's services while it ran, plus the records of its measured
+/// losses.
 #[derive(Debug, Default)]
 pub struct AuditTrail {
     pub records: Vec<v1::AuditRecord>,
-    /// No record was left out for a limit, or is gone from the nodes.
+    /// True if no record is missing because of a limit or because the coordinators no longer retain
+    /// it.
     pub is_complete: bool,
 }
 
@@ -47,7 +50,8 @@ pub async fn read(cluster: &ClusterClient, sources: &ReportSources) -> CliResult
     }
 }
 
-/// `list(from, limit)` reads a chain whose newest record has the number `head`.
+/// Searches the audit log for the operation's records. `head` is the number of the newest record,
+/// and `list(from, limit)` fetches a range of records.
 pub async fn search<F: Future<Output = CliResult<Vec<v1::AuditRecord>>>>(
     sources: &ReportSources,
     head: u64,
@@ -65,7 +69,8 @@ pub async fn search<F: Future<Output = CliResult<Vec<v1::AuditRecord>>>>(
     let last =
         sources.final_phase().map(|stage| stage.revision).filter(|it| *it > 0).unwrap_or(u64::MAX);
     let mut trail = AuditTrail { records: Vec::new(), is_complete: true };
-    // The old primary may return, and have its loss counted, long after the operation.
+    // The old primary may return and report its discarded transactions long after the operation has
+    // ended.
     let mut loss_count = 0;
     for _ in 0..MAX_BATCHES {
         for record in list(next, BATCH_SIZE).await? {
@@ -97,7 +102,7 @@ fn is_loss_of(record: &v1::AuditRecord, id: u64) -> bool {
 
 fn is_about(record: &v1::AuditRecord, sources: &ReportSources) -> bool {
     let row = &sources.operation;
-    // An election may have the name of a service.
+    // Exclude elections, because an election can have the same name as a service.
     let is_of_service = !record.what.starts_with("election.")
         && record.resource.split('/').next().is_some_and(|name| sources.concerns(name));
     is_of_service

@@ -1,4 +1,5 @@
-//! Causes, stages and proofs for readers who do not know Regent. A word of a newer node is shown as it is.
+//! Explains causes, phases and safety proofs to report readers who do not know Regent. An unknown
+//! value from a newer coordinator is shown unchanged.
 
 use regent_core::decide::roles::verdict::PrimaryVerdict;
 use regent_core::role::condition::ConditionKind;
@@ -6,7 +7,7 @@ use regent_core::role::{CompletenessProof, FencingProof};
 use regent_rpc::convert::string_enums::{Cause, OperationKind, Phase, StringEnum as _};
 use regent_rpc::pb::v1;
 
-/// The kind of an operation, as a noun.
+/// Returns the operation's kind as a noun, such as "rollback".
 pub fn kind(row: &v1::Operation) -> &str {
     match row.kind() {
         OperationKind::Verify => "verification",
@@ -16,7 +17,8 @@ pub fn kind(row: &v1::Operation) -> &str {
     }
 }
 
-/// The cause of an outage, or the verdict of a failover. `None`: people began it.
+/// Returns a sentence that describes the cause of an outage or failover. `None` if no cause is
+/// recorded or an operator initiated it.
 pub fn cause(word: &str) -> Option<String> {
     let text = match (
         Option::from_proto_str(word),
@@ -48,7 +50,7 @@ pub fn cause(word: &str) -> Option<String> {
     Some(format!("{text}."))
 }
 
-/// What happens in a stage.
+/// Returns a sentence that describes what happens in `phase`.
 pub fn describe_phase(kind: OperationKind, phase: Phase) -> &'static str {
     match phase {
         Phase::Prepare if kind == OperationKind::Switchover => {
@@ -100,8 +102,8 @@ pub fn describe_phase(kind: OperationKind, phase: Phase) -> &'static str {
     }
 }
 
-/// Why the old primary can acknowledge no more writes. The recorded text is the key, because nodes of
-/// every release send it.
+/// Explains the proof that the old primary can acknowledge no more writes. The proof is identified
+/// by its recorded text, because coordinators of every release send that text.
 pub fn describe_fencing_proof(row: &v1::Operation) -> String {
     use FencingProof as P;
     let old = &row.from;
@@ -143,7 +145,7 @@ pub fn describe_fencing_proof(row: &v1::Operation) -> String {
     found.map_or_else(|| row.out.clone(), |(_, text)| text)
 }
 
-/// Why the new primary has every acknowledged write, or may lack some.
+/// Explains why the new primary has every acknowledged write, or why some may be missing.
 pub fn describe_completeness_proof(row: &v1::Operation) -> String {
     use CompletenessProof as P;
     let (old, new) = (&row.from, &row.to);
@@ -181,7 +183,8 @@ pub fn describe_completeness_proof(row: &v1::Operation) -> String {
     found.map_or_else(|| row.complete.clone(), |(_, text)| text)
 }
 
-/// Outcome and reason of an audit record, in today's wording.
+/// Returns the outcome and the reason of an audit record, preferring the current wording to the
+/// stored text.
 pub fn describe_audit_record(record: &v1::AuditRecord) -> String {
     let outcome = record.outcome_reason.as_ref().map_or(&record.outcome, |it| &it.text);
     let why = record.why_reason.as_ref().map_or(&record.why, |it| &it.text);

@@ -1,4 +1,4 @@
-//! What Envoy is started with, by the identity that this verb is run with.
+//! Builds an Envoy bootstrap file from the CLI's own coordinator endpoints and certificate.
 
 use regent_xds::bootstrap::{self, ClientIdentity, CoordinatorAccess, ListenAddresses};
 use serde_json::Value;
@@ -6,11 +6,11 @@ use serde_json::Value;
 use crate::connect::{ConnectionSettings, Dialer};
 use crate::error::{CliError, CliResult};
 
-/// The bootstrap; with the certificate of these settings, which must be of a role that may read
-/// services: `router`.
+/// Returns an Envoy bootstrap that uses the certificate in `settings`. The certificate needs a role
+/// that may read services, such as `router`.
 ///
 /// # Errors
-/// A node's address is none, or the certificate cannot be used.
+/// Fails if a coordinator address is invalid or the certificate cannot be used.
 pub fn envoy(
     settings: &ConnectionSettings,
     who: &ClientIdentity<'_>,

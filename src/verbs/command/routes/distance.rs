@@ -1,4 +1,5 @@
-//! How far the agents are from here: a load balancer's health checks must allow for that.
+//! Measures the round-trip time from this host to the agents, so that a load balancer's health
+//! check timeouts can allow for it.
 
 use std::time::{Duration, Instant};
 
@@ -9,13 +10,14 @@ use tokio::task::JoinSet;
 
 use crate::context::CommandContext;
 
-/// Connections to each agent. The quickest one counts, because a busy host or a lost packet delays others.
+/// Number of connections made to each agent. The fastest is used, because a busy host or a lost
+/// packet can delay the others.
 const CONNECT_ATTEMPTS: usize = 3;
-/// An agent that accepts no connection within this time is not measured.
+/// Total time allowed for measuring one agent.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The round trip to the farthest agent, measured from here. An agent that does not answer is left out, and a
-/// remark says so.
+/// Returns the round-trip time from this host to the farthest agent. Unreachable agents are
+/// skipped, and a note is printed about them.
 pub async fn measure(context: &CommandContext, instances: &[v1::RouteEndpoint]) -> RoundTrip {
     let mut tasks = JoinSet::new();
     for one in instances.iter().filter(|one| !one.check.is_empty()).cloned() {
@@ -35,7 +37,8 @@ pub async fn measure(context: &CommandContext, instances: &[v1::RouteEndpoint]) 
     RoundTrip::farthest(all.iter().filter_map(|(took, _)| *took)).unwrap_or_default()
 }
 
-/// Microseconds until the quickest connection was accepted, which is one round trip.
+/// Returns the fastest TCP connect time (one round trip) in microseconds, or `None` if no
+/// connection succeeded.
 async fn connect_us(address: &str) -> Option<u64> {
     let deadline = Instant::now() + MEASURE_TIMEOUT;
     let mut best = None;

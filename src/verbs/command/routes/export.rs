@@ -1,4 +1,5 @@
-//! `regent routes export`: a configuration of a load balancer, or a client's connection string.
+//! `regent routes export`: prints a load balancer configuration or a client connection string for a
+//! service.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -151,7 +152,6 @@ impl RouteExportFormat {
     }
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let values = [&args.write, &args.read, &args.databases_file, &args.users_file, &args.database];
     if let Some(it) =
@@ -218,8 +218,8 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
                 write: args.write,
                 read: args.read,
                 check_interval_ms: args.check_interval_ms,
-                // One answer of agent-check moves clients. By HTTP it takes four, and from afar that is
-                // a second.
+                // HAProxy moves clients after one agent-check reply, but only after four HTTP
+                // checks, which take about a second over a long distance.
                 check_method: if args.agent_check || round_trip > RoundTrip::NEAR {
                     haproxy::CheckMethod::AgentCheck
                 } else {
@@ -266,7 +266,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// What the program says of its version; empty: it does not run here.
+/// Returns the output of `pgbouncer --version`, or an empty string if the program cannot be run.
 fn version_of(pgbouncer: &Path) -> String {
     let said = Command::new(pgbouncer).arg("--version").output();
     said.map(|said| String::from_utf8_lossy(&said.stdout).into_owned()).unwrap_or_default()

@@ -1,4 +1,6 @@
-//! Following the routes of a service at whichever node answers, never back.
+//! Watches the routes of a service, and switches to another coordinator when the stream breaks.
+//! Routes that are older than those already seen are ignored, so a lagging coordinator cannot send
+//! clients back to an old primary.
 
 use std::time::Duration;
 
@@ -10,46 +12,47 @@ use tonic::transport::Channel;
 use crate::connect::ClusterClient;
 use crate::error::CliResult;
 
-/// A node that ends each watch at once must not be asked in a hot loop.
+/// Delay before reconnecting, which avoids a busy loop if a coordinator closes every stream
+/// immediately.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// The same pause after a node that cannot prove anything.
+/// Delay before reconnecting after leaving a coordinator that cannot confirm the write route.
 const SWITCH_COORDINATOR_DELAY: Duration = Duration::from_millis(300);
 
-/// The default name of a router. Two routers with one certificate get different names.
+/// Returns `VERB-PID@HOST`, so that two routers that share a certificate get different names.
 pub fn default_router_name(verb: &str) -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     format!("{verb}-{}@{}", std::process::id(), host.trim())
 }
 
-/// Which of two tables is newer: the life of the cluster, and the revision in it.
+/// The cluster incarnation and the revision, which together order routes by age.
 type RoutesVersion = (u64, u64);
 
-/// What is followed.
+/// Parameters of a watch on a service's routes.
 #[derive(Clone, Debug)]
 pub struct RouteSubscription {
-    /// The service.
     pub service: String,
-    /// Where the client is.
+    /// Location of the client, used to order the read endpoints by distance.
     pub client: Option<v1::Locality>,
-    /// What the router calls itself; it acknowledges what it applied.
+    /// Name under which a router acknowledges the routes that it has applied. `None` for a watcher
+    /// that is not a router.
     pub router: Option<String>,
 }
 
-/// A watch of routes that goes on at another node when one breaks.
+/// A watch on a service's routes that continues on another coordinator when its stream breaks.
 pub struct RouteFollower<'a> {
     cluster: &'a ClusterClient,
     subscription: RouteSubscription,
     connection: Option<(Streaming<v1::WatchRoutesResponse>, Channel)>,
     last: Option<v1::Routes>,
     newest_version: RoutesVersion,
-    /// Nothing has come over this stream yet. Its node does not know what other nodes got
-    /// acknowledged.
+    /// True until routes from the current stream have been returned. A router must acknowledge them
+    /// again, because this coordinator has not seen the acknowledgements sent to others.
     is_new_stream: bool,
 }
 
 impl<'a> RouteFollower<'a> {
-    /// Nothing is asked yet.
+    /// Creates a follower, without connecting yet.
     pub fn new(cluster: &'a ClusterClient, subscription: RouteSubscription) -> Self {
         Self {
             cluster,
@@ -61,11 +64,11 @@ impl<'a> RouteFollower<'a> {
         }
     }
 
-    /// The next table that differs from the one before. A router also gets the first table of each
-    /// node. A table that is older than the newest one seen is ignored.
+    /// Waits for routes that differ from the previous ones, ignoring outdated routes. A router also
+    /// receives the first routes of each new stream, even if they are unchanged.
     ///
     /// # Errors
-    /// No node answers, or the first refusal.
+    /// Fails if no coordinator is reachable, or if a coordinator refuses the watch.
     pub async fn next(&mut self) -> CliResult<(v1::Stamp, v1::Routes)> {
         loop {
             if self.connection.is_none() {
@@ -103,14 +106,16 @@ impl<'a> RouteFollower<'a> {
         self.cluster.call_with(&what, ask).await
     }
 
-    /// Asks another node from now on: this one cannot prove anything.
+    /// Drops the stream and prefers the next coordinator. Call this when the current coordinator
+    /// cannot confirm the write route.
     pub async fn switch_coordinator(&mut self) {
         self.connection = None;
         self.cluster.prefer_next();
         tokio::time::sleep(SWITCH_COORDINATOR_DELAY).await;
     }
 
-    /// Acknowledges that these routes were applied. If that fails, the router is only not counted.
+    /// Tells the coordinator that `routes` have been applied. A failure only means that this router
+    /// is not counted as up to date.
     pub async fn acknowledge(&mut self, routes: &v1::Routes) {
         let Some((_, channel)) = &self.connection else { return };
         let RouteSubscription { service, router, .. } = self.subscription.clone();

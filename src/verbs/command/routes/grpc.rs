@@ -1,16 +1,19 @@
-//! What clients within a gRPC library are started with: the nodes, how to reach them, and where the
-//! client is. Everything else comes from the nodes (gRFC A27, A65).
+//! Builds the xDS bootstrap file for gRPC clients, which contains the coordinator addresses, the
+//! credentials and the client's location. Clients get everything else from the coordinators (gRFC
+//! A27, A65).
 
 use regent_xds::bootstrap::ClientIdentity;
 use serde_json::{Value, json};
 
 use crate::connect::ConnectionSettings;
 
-/// The bootstrap, with the certificate of these settings: it should be a router's.
+/// Returns a gRPC xDS bootstrap that uses the certificate in `settings`, which should have the
+/// router role.
 ///
-/// `nodes_at` is one address for all nodes. Without it each node is a server of its own, and a
-/// client leaves a node that is gone only if it lacks something (gRFC A71). A client that has all
-/// that it asked for goes on with that. It hears of no new primary until the same node is back.
+/// `nodes_at` is a single address that reaches all coordinators. Without it, each coordinator is
+/// listed as a separate xDS server, and a client falls back to another server only if it lacks a
+/// resource (gRFC A71). A client that has all its resources then does not learn of a new primary
+/// until its own coordinator returns.
 pub fn grpc(
     settings: &ConnectionSettings,
     who: &ClientIdentity<'_>,
@@ -45,7 +48,7 @@ pub fn grpc(
     })
 }
 
-/// How to use the bootstrap, as a remark for people.
+/// Returns a note that tells the operator how to use the bootstrap file.
 pub fn usage(service: &str) -> String {
     format!(
         "save this configuration to a file, start clients with GRPC_XDS_BOOTSTRAP=<file>, and \

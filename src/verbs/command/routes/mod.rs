@@ -1,5 +1,6 @@
-//! `regent routes`: where clients of a service are sent, which routers have applied that, and
-//! configurations for routers.
+//! `regent routes`: shows where the clients of a service are sent, and which routers (load
+//! balancers, poolers and clients) have applied those routes. It also exports configurations for
+//! routers.
 
 mod bootstrap;
 mod distance;
@@ -56,7 +57,6 @@ pub enum Verb {
     Export(export::Args),
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if let Some(Verb::Export(export)) = args.verb {
         return export::run(context, export).await;
@@ -88,7 +88,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     Ok(())
 }
 
-/// The routers that follow a service.
+/// Lists the routers that are subscribed to a service's routes.
 pub async fn list_routers(
     cluster: &ClusterClient,
     service: &str,
@@ -97,7 +97,7 @@ pub async fn list_routers(
     cluster.call(&format!("list the routers of {service:?}"), method::LIST_ROUTERS, &request).await
 }
 
-/// The routes of a service, now.
+/// Fetches the current routes of a service.
 pub async fn resolve(
     cluster: &ClusterClient,
     service: &str,

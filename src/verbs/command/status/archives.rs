@@ -1,4 +1,4 @@
-//! The times to which services can be restored.
+//! Renders the time ranges to which each service can be restored from its backups and WAL archive.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +24,11 @@ pub fn as_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
     all.iter().map(one).collect()
 }
 
-/// One row for each window.
+/// Returns a table with one row per restorable time range.
 pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> TextTable {
     let mut table =
         TextTable::new(["service", "restorable from", "to", "newest backup"]).fit_to_screen();
-    // A backup program lists whole seconds.
+    // Show whole seconds, because backup programs report times with that precision.
     let age = |at: u64| match crate::instant::now_ms().saturating_sub(at) {
         ms @ ..10_000 => format!("{}s", ms / 1_000),
         ms => duration::format_rounded(ms),

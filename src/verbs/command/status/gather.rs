@@ -1,4 +1,5 @@
-//! Asks each node for its own view, and the leader for the health of the services.
+//! Collects the data for `regent status`: each coordinator's own status, and the health of the
+//! services from the Raft leader.
 
 use std::time::Duration;
 
@@ -15,32 +16,34 @@ use crate::command::{role_change, windows};
 use crate::connect::{ClusterClient, error_from_status};
 use crate::error::{CliError, CliResult};
 
-/// After the first answer, the other nodes have this long, and three times as long as that answer took. A
-/// dead region must not hold the screen for the whole timeout.
+/// Time that slower coordinators get after the first response, in addition to three times that
+/// response's latency. This keeps an unreachable region from delaying the output for the full
+/// timeout.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
-/// One node's answer, or why there is none.
+/// One coordinator's status response, or the error from requesting it.
 pub struct CoordinatorStatusReply {
     pub endpoint: String,
     pub answer: CliResult<v1::StatusResponse>,
 }
 
-/// What one call has learnt.
+/// All the data collected for one run of `regent status`.
 pub struct ClusterStatus {
-    /// The service that the caller has named.
+    /// The service given on the command line, or `None` for all services.
     pub service: Option<String>,
-    /// The newest view.
+    /// The most up-to-date status response among the coordinators.
     pub newest_view: v1::StatusResponse,
     pub views: Vec<CoordinatorStatusReply>,
     pub health: CliResult<Vec<v1::ServiceHealth>>,
     pub roles: Vec<v1::Role>,
     pub windows: Vec<v1::Window>,
-    /// Empty while there is a leader.
+    /// Last known state of each service. Empty while the coordinators have a Raft leader.
     pub last_known: Vec<LastKnownService>,
 }
 
 impl ClusterStatus {
-    /// With `waits_for_all`, the views are those of the endpoints, and each has the whole timeout.
+    /// Collects the status. With `waits_for_all`, only the configured endpoints are queried, and
+    /// each gets the full timeout.
     pub async fn gather(
         cluster: &ClusterClient,
         service: Option<&str>,
@@ -62,7 +65,7 @@ impl ClusterStatus {
         Ok(status)
     }
 
-    /// Whether so many nodes are silent that the others cannot elect a leader.
+    /// True if so many coordinators failed to respond that the rest cannot elect a Raft leader.
     pub fn lacks_majority(&self) -> bool {
         let silent_count = self.views.iter().filter(|view| view.answer.is_err()).count();
         2 * silent_count >= self.newest_view.members.iter().filter(|it| it.voter).count()
@@ -82,8 +85,8 @@ impl ClusterStatus {
             return outcome;
         }
         if self.health.is_err() {
-            // A node that has just lost its majority still names itself for some seconds, and answers no
-            // read.
+            // A leader that has just lost its majority still reports itself as leader for a few
+            // seconds, but cannot serve reads.
             self.newest_view.leader = 0;
             self.newest_view.leader_address.clear();
             self.newest_view.members.iter_mut().for_each(|it| it.leader = false);
@@ -134,7 +137,7 @@ impl ClusterStatus {
         {
             return Err(error.clone());
         }
-        // Any age will do, so that this verb does not wait for a cluster that is not well.
+        // Accept stale data, so that this command does not block on an unhealthy cluster.
         let read = ReadOptions { max_age: Some(Duration::from_secs(86_400)) };
         if self.newest_view.services > 0 && (wants_roles || self.health.is_err()) {
             self.roles =
@@ -149,13 +152,14 @@ impl ClusterStatus {
 }
 
 impl CoordinatorStatusReply {
-    /// Whether this node has answered here.
+    /// True if this is a successful response from coordinator `id`.
     pub fn is_from(&self, id: u64) -> bool {
         self.answer.as_ref().is_ok_and(|it| it.node.as_ref().is_some_and(|node| node.id == id))
     }
 }
 
-/// The view of the highest term wins, because an isolated old leader still believes in itself.
+/// Returns the response with the highest Raft term, because an isolated former leader still reports
+/// itself as leader. Fails if no coordinator responded.
 fn newest(views: &[CoordinatorStatusReply]) -> CliResult<&v1::StatusResponse> {
     let answers = views.iter().filter_map(|view| view.answer.as_ref().ok());
     let best = answers
@@ -183,7 +187,8 @@ async fn query_coordinators(
         calls.push(async move { (at, query_coordinator(cluster, &endpoint).await) });
     }
     while let Ok(Some((at, answer))) = timeout_at(until, calls.next()).await {
-        // A node without a leader may be the isolated one, and the slower ones know better.
+        // Wait longer if this coordinator knows no leader, because it may be isolated and the
+        // slower ones may know more.
         if !waits_for_all && let Ok(answer) = &answer {
             let patience = if answer.leader == 0 { 3 * STRAGGLER_WAIT } else { STRAGGLER_WAIT };
             until = until.min(Instant::now() + patience + 3 * began.elapsed());

@@ -1,5 +1,6 @@
-//! The services while the coordinators have no leader: the last state of one node, and what each policy
-//! does then. Nothing here is measured, so writes stay unknown.
+//! Shows the services while the coordinators have no Raft leader: one coordinator's last known
+//! state, and what each service's policy does in that situation. Nothing is measured here, so write
+//! availability is reported as unknown.
 
 use std::time::Duration;
 
@@ -26,18 +27,20 @@ const NEXT_STEP_HINT: &str = "\
 Next: start the missing coordinators. To test a primary: curl -f http://HOST:8008/primary
 ";
 
-/// A service in the last state of one node.
+/// A service's role state and policy, as last known to one coordinator.
 pub struct LastKnownService {
     pub role: v1::Role,
     pub policy: v1::Policy,
 }
 
 impl LastKnownService {
-    /// What the policy does with writes while no lease is renewed (protocol.md K).
+    /// Describes what the service's policy does with writes while the primary cannot renew its
+    /// lease.
     fn expected_writes(&self) -> String {
         let expected = self.expected_writes_ignoring_rpo();
         let blocks = self.policy.placement.as_ref().is_some_and(|it| it.on_rpo() == OnRpo::Block);
-        // Only a renewal can release the primary from a remote standby that it has named (H7).
+        // Under the recovery point deadline rule (H7), only a lease renewal can release the primary
+        // from a remote standby that it relies on.
         match blocks && !expected.starts_with("no writes") {
             true => format!(
                 "{expected}. Under the hard RPO (on_rpo = \"block\"), commits block if any remote \
@@ -78,7 +81,8 @@ impl LastKnownService {
     }
 }
 
-/// `service` is empty for all. A node that has had no leader since its start does not answer.
+/// Reads the last known state of `service`, or of all services if it is empty. Returns `None` if
+/// the read fails, as it does on a coordinator that has had no leader since it started.
 pub async fn read(cluster: &ClusterClient, service: &str) -> Option<Vec<LastKnownService>> {
     let read = ReadOptions { max_age: Some(Duration::from_secs(365 * 86_400)) };
     let (roles, declared) = tokio::join!(

@@ -1,4 +1,5 @@
-//! `regent status`: whether each service takes writes, and then the coordinators (docs/status.md).
+//! `regent status`: shows whether each service accepts writes, followed by the state of the
+//! coordinators (docs/status.md).
 
 mod archives;
 pub mod gather;
@@ -47,7 +48,6 @@ pub struct Args {
     pub nodes: bool,
 }
 
-/// Runs it.
 pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if args.check {
         let status =
@@ -97,7 +97,7 @@ fn show(context: &CommandContext, status: &ClusterStatus, args: &Args) {
     );
 }
 
-/// An outage of the coordinators does not end a watch.
+/// Refreshes the status every second, and continues even while the coordinators are unreachable.
 async fn watch(context: &CommandContext, cluster: &ClusterClient, args: &Args) -> CliResult {
     loop {
         let status = fetch_status(context, cluster, args).await;
@@ -117,7 +117,8 @@ async fn watch(context: &CommandContext, cluster: &ClusterClient, args: &Args) -
     }
 }
 
-/// The exit codes of a plugin are not those of the other verbs, so this ends the process itself.
+/// Prints the one-line result of `--check` and exits the process directly, because Nagios exit
+/// codes differ from those of the other commands.
 fn check(context: &CommandContext, status: CliResult<ClusterStatus>) -> ! {
     let (severity, line) = match &status {
         Ok(status) => screen::verdict(status),
@@ -125,7 +126,7 @@ fn check(context: &CommandContext, status: CliResult<ClusterStatus>) -> ! {
     };
     context.out.print(
         || json!({ "severity": severity, "summary": line }),
-        // Nagios reads performance data behind a bar.
+        // Remove `|`, because Nagios treats the text after it as performance data.
         || format!("REGENT {} - {}", severity.to_uppercase(), line.replace(['|', '\n'], " ")),
     );
     std::process::exit(health::SEVERITIES[health::severity_rank(severity)].1.into())

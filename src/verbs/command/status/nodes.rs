@@ -1,4 +1,5 @@
-//! The own view of each coordinator, side by side. A node that does not answer has a row too.
+//! Renders each coordinator's own status side by side, including a row for each unreachable
+//! coordinator.
 
 use regent_rpc::convert::string_enums::NodeRole;
 use regent_rpc::convert::warnings::{WarningKind, warnings_from_proto};
@@ -10,7 +11,8 @@ use crate::duration;
 use crate::render::table::TextTable;
 use crate::render::{json, text};
 
-/// A certificate that runs out sooner than this is worth a warning, of a node that gives none itself.
+/// Remaining certificate validity below which the CLI warns, for coordinators that do not issue
+/// this warning themselves.
 const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
 pub fn as_json(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> Value {
@@ -105,7 +107,7 @@ pub fn as_text(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> S
     format!("{head}\n{table}{}{warned}", if warnings.is_empty() { "" } else { "\n" })
 }
 
-/// What a person should look at, most urgent first.
+/// Returns the warnings about the coordinators that need an operator's attention.
 pub fn warnings(
     best: &v1::StatusResponse,
     views: &[CoordinatorStatusReply],

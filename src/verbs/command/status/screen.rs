@@ -1,4 +1,4 @@
-//! The status as a screen, as JSON, and as the one line of `--check`.
+//! Renders the cluster status as text, as JSON, and as the single line that `--check` prints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::command::windows;
 use crate::error::CliError;
 use crate::render::{health, role};
 
-/// The line of `--check` has room for so many findings.
+/// Maximum number of findings in the line that `--check` prints.
 const MAX_FINDINGS: usize = 3;
 
 pub fn as_json(status: &ClusterStatus) -> Value {
@@ -50,8 +50,8 @@ pub fn as_text(status: &ClusterStatus) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
 
-/// The worst severity, and its causes. With a named service, only a missing leader counts of the
-/// coordinators.
+/// Returns the worst severity and a summary of its causes. If a service was specified, coordinator
+/// problems other than a missing Raft leader are ignored.
 pub fn verdict(status: &ClusterStatus) -> (&str, String) {
     let all = match &status.health {
         Ok(all) => all,
@@ -96,7 +96,8 @@ fn restorable(status: &ClusterStatus) -> BTreeMap<&String, &v1::Restorable> {
     all.filter(|(name, _)| status.service.as_ref().is_none_or(|one| one == *name)).collect()
 }
 
-/// The summaries have the conditions of instances, which the leader also sends as its own warnings.
+/// Returns the coordinator warnings. Instance conditions are omitted if service health is
+/// available, because the health summaries already show them.
 pub fn warnings(status: &ClusterStatus) -> Vec<String> {
     nodes::warnings(&status.newest_view, &status.views, status.health.is_err())
 }

@@ -1,4 +1,5 @@
-//! Golden screens. `UPDATE=1` rewrites them. The core's tests show which situation gives which summary.
+//! Compares the output of `regent status` with golden files, which `UPDATE=1` rewrites. The core
+//! crate's tests cover which situation produces which health summary.
 #![allow(clippy::unwrap_used)]
 
 use regent_core::decide::summary::{

@@ -1,4 +1,4 @@
-//! The versions of Regent that nodes, agents and fencers run.
+//! Shows which versions of Regent the coordinators, agents and fencers run.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ fn version_label(version: &str) -> &str {
     if version.is_empty() { "before 0.3.0" } else { version }
 }
 
-/// A row for each instance, below that of the nodes. Empty if the leader knows no version.
+/// Returns a table of the agent and fencer versions of each instance, or an empty string if the
+/// Raft leader knows no agent version.
 pub fn table(status: &ClusterStatus) -> String {
     if instances(status).all(|(_, it)| it.agent_version.is_none()) {
         return String::new();
@@ -30,7 +31,8 @@ pub fn table(status: &ClusterStatus) -> String {
     format!("\n{table}")
 }
 
-/// A line that counts the programs of each version. Empty while all run the same one.
+/// Returns a line that counts the processes of each version, or an empty string if all run the same
+/// version.
 pub fn mismatch_line(status: &ClusterStatus) -> String {
     let nodes = status.views.iter().filter_map(|it| it.answer.as_ref().ok()?.node.as_ref());
     let of_instances = instances(status)

@@ -1,4 +1,4 @@
-//! The rules of the incremental form.
+//! Tests the rules of the incremental (delta) variant of the xDS protocol.
 
 use super::*;
 use crate::testing::envoy_node;

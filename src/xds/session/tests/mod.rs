@@ -1,4 +1,5 @@
-//! Tests of the session: each rule by a script that reads as what went over the stream.
+//! Tests of the xDS session. Each rule is checked by a script that reads like a transcript of the
+//! stream.
 
 mod delta;
 mod random;

@@ -1,5 +1,6 @@
-//! Random streams: whatever a client asks for, in whatever order answers and news cross, it ends up
-//! with what is true of all that it wants, and then it is quiet.
+//! Property tests with random xDS streams. However requests, responses and route changes
+//! interleave, the client must end up with the current version of every resource that it subscribes
+//! to, and the stream must then go quiet.
 
 use super::*;
 use crate::names::ResourceName;

@@ -1,4 +1,4 @@
-//! The rules of the state-of-the-world form.
+//! Tests the rules of the state-of-the-world variant of the xDS protocol.
 
 use super::*;
 use crate::testing::{envoy_node, one};

@@ -1,4 +1,4 @@
-//! Restores of clusters that Regent did not make.
+//! Tests restoring PostgreSQL clusters that Regent did not create.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};

@@ -1,4 +1,5 @@
-//! A restore is an operation and an approval request like any other: it is listed, pages, expires and aborts.
+//! Tests that a restore behaves like any other operation with an approval request: it is listed,
+//! pages the approvers, expires and can be aborted.
 
 use std::process::{Command, Stdio};
 

@@ -1,4 +1,5 @@
-//! The times to which a service can be restored, the gaps that end them, and ordinary restores.
+//! Tests a service's point-in-time recovery windows, the WAL archive gaps that end those windows,
+//! and ordinary restores.
 
 use std::fs;
 use std::path::PathBuf;

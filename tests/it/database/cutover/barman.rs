@@ -1,5 +1,5 @@
-//! The hook for Barman's cloud tools, against a MinIO on loopback. Regent treats all backup programs alike,
-//! so the other labs of restores use only pgBackRest.
+//! Tests the backup hook for Barman's cloud tools against a MinIO server on loopback. Regent treats
+//! all backup programs alike, so the other restore tests use only pgBackRest.
 
 use std::cell::OnceCell;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Clones that spare the primary: from the archive, and from another standby.
+//! Tests cloning a standby from the backup archive or from another standby, which avoids load on
+//! the primary.
 
 use std::fs;
 use std::time::Duration;

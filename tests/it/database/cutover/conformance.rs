@@ -1,4 +1,5 @@
-//! `regent agent backup --test` passes a good backup program, and names the rule that a bad one breaks.
+//! Tests that `regent agent backup --test` accepts a correct backup program, and reports which rule
+//! a faulty one breaks.
 
 use std::fs;
 

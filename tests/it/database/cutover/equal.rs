@@ -1,4 +1,5 @@
-//! An upgrade ends only if the new database equals the old one, and an ordinary database passes.
+//! Tests that an upgrade completes only if the new database equals the old one, and that an
+//! ordinary database passes this comparison.
 
 use std::time::Duration;
 

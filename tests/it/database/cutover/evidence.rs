@@ -1,4 +1,5 @@
-//! Restores and clones whose source is not in the state that it seems to be in.
+//! Tests restores and clones from a source whose real state differs from its apparent state, such
+//! as a backup that is newer than the backup list claims.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,5 @@
-//! A copy touches nothing outside itself (protocol.md R6), and costs the application nothing.
+//! Tests the staged copy isolation rule (R6). The copy made for a restore or upgrade must change
+//! nothing outside its own directories, and must not disturb the application.
 
 use std::fs;
 use std::path::{Path, PathBuf};

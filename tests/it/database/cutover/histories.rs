@@ -1,4 +1,5 @@
-//! A restore from an archive with several histories (protocol.md R7).
+//! Tests the exact recovery target rule (R7) for restores from an archive that contains several
+//! timeline histories.
 
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,6 @@
-//! Ten drawn steps with real pgBackRest, judged by a ledger of rows (protocol.md R7). The engine's
-//! `archive/model_tests.rs` has the same over a model. `REGENT_SEED` draws other steps.
+//! Tests the exact recovery target rule (R7) by running ten random steps with real pgBackRest and
+//! comparing the result with a ledger of expected rows. The engine's `archive/model_tests.rs` runs
+//! the same test against a model. Set `REGENT_SEED` to get different steps.
 
 use std::process::Output;
 

@@ -1,4 +1,5 @@
-//! A minor upgrade as a package does it: the new files replace those of the servers that run.
+//! Tests a minor PostgreSQL upgrade as a package manager performs it, by replacing the program
+//! files of running servers.
 
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! Restores and upgrades of a whole service, with pgBackRest or Barman, and two major versions of PostgreSQL.
-//!
-//! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
+//! Tests restores and upgrades of a whole service, using pgBackRest or Barman and two major
+//! versions of PostgreSQL. [`site`] provides the test cluster. `REGENT_UPGRADE_TO` sets the target
+//! version of the upgrades (18 by default).
 
 mod adopted;
 pub mod approvals;

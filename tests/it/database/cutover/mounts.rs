@@ -1,4 +1,4 @@
-//! Restores and upgrades of data directories that are mount points. Needs root.
+//! Tests restores and upgrades of data directories that are mount points. Needs root.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;

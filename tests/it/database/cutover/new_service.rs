@@ -1,4 +1,4 @@
-//! A second service `copy` in the lab, with one instance and no data.
+//! A fixture that adds a second service, `copy`, with one instance and no data to the test cluster.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Restores to a moment: from the archive, into a new service, from a delayed standby, and in a drill.
+//! Tests point-in-time restores: from the archive, into a new service, from a delayed standby, and
+//! as part of a drill.
 
 use std::fs;
 use std::path::PathBuf;

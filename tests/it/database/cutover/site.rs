@@ -1,4 +1,5 @@
-//! A lab whose agents have a backup program and the programs of a later PostgreSQL, and a DBA at its keys.
+//! A test cluster whose agents have a backup program and the binaries of a newer PostgreSQL
+//! version, with helpers to run commands as a DBA would.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};

@@ -1,4 +1,5 @@
-//! Upgrades of PostgreSQL under a writer that remembers what it was promised.
+//! Tests major PostgreSQL upgrades while a client writes and records which commits were
+//! acknowledged.
 
 use std::fs;
 use std::time::{Duration, Instant};

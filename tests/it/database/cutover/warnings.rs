@@ -1,4 +1,5 @@
-//! The warnings of the backup program: damaged backups, and a repository that cannot be read.
+//! Tests how Regent handles the backup program's warnings about damaged backups and unreadable
+//! repositories.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

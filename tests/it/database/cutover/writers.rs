@@ -1,4 +1,5 @@
-//! An archive has one writer (protocol.md R11).
+//! Tests the single archive writer rule (R11): a second writer to a WAL archive needs approval, and
+//! foreign WAL is reported.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,6 @@
-//! What the guard costs a writer.
-//!
-//! The rate of a busy machine varies by more than the guard costs. So one session takes turns between two
-//! equal tables, and the difference of their times is set against what an insert costs at full load.
+//! Measures the overhead of the partition write guard on inserts. Throughput on a busy machine
+//! varies by more than this overhead. One session therefore alternates between two identical
+//! tables, and the difference in time is compared with the cost of an insert at full load.
 
 use std::process::Command;
 use std::time::Instant;

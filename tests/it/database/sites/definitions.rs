@@ -1,4 +1,5 @@
-//! `regent verify` on the definitions of objects: a dump changes none, and each real change is named.
+//! Tests how `regent verify` compares schema definitions. A dump and restore must cause no
+//! difference, and every real change must be reported.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! The primary of a site changes while both sites write. The streams go on, or a refill mends them.
+//! Tests a failover within one site of an active-active pair while both sites write. Replication
+//! between the sites must either continue or be repaired by reloading the data.
 
 use std::process::Command;
 use std::time::Instant;

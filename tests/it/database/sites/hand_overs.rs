@@ -1,4 +1,5 @@
-//! Hand-overs under load: nothing is lost or doubled, whatever is open across them or fails in them.
+//! Tests handing a partition over to the other site of an active-active pair under load. No write
+//! may be lost or duplicated, even if transactions are open or processes fail during the handover.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! A whole site is lost, or the nodes' log is.
+//! Tests the loss of a whole site of an active-active pair, and the loss of the coordinators' Raft
+//! log.
 
 use std::collections::BTreeSet;
 use std::process::Command;

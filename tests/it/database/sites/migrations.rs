@@ -1,4 +1,5 @@
-//! Migrations that one site gets before the other, and `regent verify` of a pair.
+//! Tests schema migrations that reach one site of an active-active pair before the other, and
+//! `regent verify` on such a pair.
 
 use super::pair::{EU, Pair, SITES, US, column, said};
 use super::writers::Writers;

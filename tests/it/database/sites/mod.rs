@@ -1,9 +1,10 @@
-//! Two sites that write one database, on PostgreSQL 17 or newer. Writers run in both all the while, and
-//! follow no route: they learn of a new owner from the error of the old one.
+//! Tests an active-active pair, in which two services (the sites) write to one database, on
+//! PostgreSQL 17 or newer. Writers run continuously at both sites and ignore the routes, so they
+//! learn a partition's new owner from the old owner's error.
 //!
-//! - [`pair`]: the lab. [`writers`]: its application.
-//! - [`hand_overs`], [`failovers`] inside a site, [`losses`] of a site or of the log, [`routers`],
-//!   [`tables`], [`refills`], [`migrations`], [`definitions`].
+//! - Fixtures: [`pair`] (the test cluster) and [`writers`] (its application).
+//! - Tests: [`hand_overs`], [`failovers`] within a site, [`losses`] of a site or of the Raft log,
+//!   [`routers`], [`tables`], [`refills`], [`migrations`] and [`definitions`].
 
 mod cost;
 mod definitions;

@@ -1,4 +1,4 @@
-//! A lab whose two services are the sites of the pair `shop`.
+//! A test cluster whose two services form the active-active pair `shop`.
 
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! A refill fails no statement of the site's writers, and loads whatever the other site holds.
+//! Tests reloading one site of an active-active pair from the other. The reload must copy whatever
+//! the other site contains, without causing any local writer's statement to fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

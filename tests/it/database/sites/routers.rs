@@ -1,4 +1,5 @@
-//! HAProxy, Envoy and PgBouncer follow a partition, each as `routes export` prints it.
+//! Tests that HAProxy, Envoy and PgBouncer, each configured by `routes export`, follow a partition
+//! to its new owner.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! What the guards refuse, and how a schema changes while both sites write.
+//! Tests which statements the write guards refuse, and schema changes while both sites of an
+//! active-active pair write.
 
 use tokio_postgres::error::SqlState;
 

@@ -1,5 +1,6 @@
-//! Writers for both partitions. Each transaction adds an order and raises an account, so a lost or doubled
-//! one shows in the rows, and an overwritten one in the sums.
+//! Write load for both partitions of an active-active pair. Each transaction inserts an order and
+//! increases an account balance, so a lost or duplicated transaction shows in the rows, and an
+//! overwritten one shows in the sums.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

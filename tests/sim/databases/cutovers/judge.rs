@@ -1,13 +1,14 @@
-//! The judge of cutovers. It compares directories and servers with the acknowledged writes.
+//! Checks restores and upgrades by comparing the simulated directories and servers with the
+//! acknowledged writes, never trusting an agent's report. The writes that a cutover keeps remain
+//! subject to the commit durability rule (S2), so no later failover may lose them.
 //!
-//! - At the swap no server runs, and from then on only the new data has a primary (R4).
-//! - Each copy of an upgrade holds each acknowledged write (R1).
-//! - A restore gives up only writes after its moment, and the way back only writes after the kept data.
-//! - Where approvers guard the service, they have allowed the loss (R5).
-//! - Each cutover ends, or waits for a person (S13).
-//!
-//! The writes that a cutover keeps stay under S2, so no later failover may lose them. The judge must never
-//! take an agent's report for a fact.
+//! - Final data swap (R4): no server runs during the swap, and afterwards only the new data has a
+//!   primary.
+//! - Upgrade catch-up (R1): every copy made by an upgrade contains every acknowledged write.
+//! - A restore discards only writes after its recovery target, and a rollback only writes newer
+//!   than the retained data.
+//! - Restore approval (R5): if the service requires approval, the approvers have accepted the loss.
+//! - Operation liveness (S13): every cutover ends or waits for a person.
 
 use std::collections::{BTreeMap, BTreeSet};
 

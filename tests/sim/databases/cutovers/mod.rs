@@ -1,13 +1,13 @@
-//! The profile `cutovers`: restores, major upgrades and the way back, under faults (protocol.md R).
+//! The simulation profile `cutovers`, which runs restores, major upgrades and their rollbacks under
+//! faults (protocol.md, section R). The cutover table, the Raft leader's decisions, the commands
+//! for each instance and the agent's loop are real code. The worker in `src/agent/cutover`, the
+//! archive and `pg_upgrade` are modelled.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
-//! | `people` | operators and approvers, and faults that are timed to a stage |
-//! | `worker` | the stages, over a model of the directories |
+//! | `people` | operators, approvers, and faults timed to a particular phase |
+//! | `worker` | the phases, running on a model of the directories |
 //! | `judge` | the invariants |
-//!
-//! The table, the leader's decisions, the order of each instance and the agent's loop are real. The worker of
-//! `src/agent/cutover`, the archive and `pg_upgrade` are models.
 
 mod judge;
 mod people;

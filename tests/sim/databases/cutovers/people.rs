@@ -1,7 +1,7 @@
-//! Operators who begin and abort cutovers, approvers who allow them, and faults that are timed to a stage.
-//!
-//! The stages without writes are short, so chance alone would hit them too seldom. No cutover must begin
-//! after the last fault: the judge waits for the open one to end.
+//! Simulates operators who start and abort cutovers, approvers who allow them, and faults timed to
+//! a particular phase. The timing is needed because random faults would rarely hit the short phases
+//! without writes. No cutover may start after the last fault, because the checker waits for the
+//! open cutover to end.
 
 use regent_core::command::StateCommand;
 use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverPhase, UpgradeMethod};

@@ -1,4 +1,5 @@
-//! The profile `cutovers` on trial: it reaches each kind of swap, and it notices a rule that is left out.
+//! Tests that the simulation profile `cutovers` reaches every kind of data swap, and detects each
+//! disabled safety rule.
 
 use super::{Counts, Rule};
 use crate::databases::{Options, Profile, run};

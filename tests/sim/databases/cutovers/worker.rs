@@ -1,7 +1,7 @@
-//! An instance's part in each stage: `src/agent/cutover/work.rs` over a model of the engine's staging.
-//!
-//! A copy is a WAL with the records of its source, so the judge can tell which writes it holds. The worker
-//! must read only its own host, the archive, and a builder that it reaches.
+//! Simulates an instance's work in each cutover phase (`src/agent/cutover/work.rs`) on a model of
+//! the engine's staged copies. A copy is a WAL that contains its source's records, so the checker
+//! can tell which writes it has. The worker may read only its own host, the archive, and a
+//! reachable instance that builds the copy.
 
 use std::collections::BTreeMap;
 

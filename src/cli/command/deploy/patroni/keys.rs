@@ -1,4 +1,5 @@
-//! The place of each key of Patroni in Regent. No note has a value of the file, which could be a password.
+//! Maps each Patroni configuration key to its Regent equivalent. The resulting notes never include
+//! a value from the file, because it could be a password.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +9,14 @@ use toml::Table;
 
 use super::yaml::PatroniSettings;
 
-/// In the order of the report.
+/// How a Patroni key was handled by the import. The variants are in report order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ImportStatus {
     Carried,
     Needless,
     Unsupported,
-    /// A guarantee changes.
+    /// Regent gives a different guarantee than Patroni did.
     Warning,
 }
 
@@ -26,7 +27,8 @@ pub struct ImportNote {
     pub text: String,
 }
 
-/// The additions to the files of one host, and to the declaration.
+/// The settings imported from one host's Patroni configuration, for its agent and for the service
+/// declaration.
 #[derive(Debug, Default)]
 pub struct ImportedSettings {
     pub service: Table,
@@ -37,7 +39,8 @@ pub struct ImportedSettings {
     pub notes: BTreeSet<ImportNote>,
 }
 
-/// Keys, or tables of keys, that have no place. The first match counts.
+/// Patroni keys and sections that are not imported, each with its status and explanation. The first
+/// match applies.
 #[rustfmt::skip]
 const UNMAPPED_KEYS: &[(&[&str], ImportStatus, &str)] = &[
     (&["etcd", "etcd3", "consul", "zookeeper", "exhibitor", "kubernetes", "raft", "namespace"],
@@ -98,7 +101,7 @@ fn parse_bool(value: &str) -> Result<bool, String> {
     }
 }
 
-/// A number, or bytes with a unit of PostgreSQL.
+/// Parses an integer, or a size in bytes with a PostgreSQL unit such as `MB`.
 fn parse_number(value: &str) -> Result<i64, String> {
     let digits = value.trim_end_matches(char::is_alphabetic);
     let power = ["B", "kB", "MB", "GB", "TB"].iter().position(|it| *it == &value[digits.len()..]);
@@ -108,7 +111,7 @@ fn parse_number(value: &str) -> Result<i64, String> {
         .ok_or("use a whole number".to_owned())
 }
 
-/// The hosts and the port of `listen`.
+/// Splits a Patroni `parse_listen` value into its hosts and its port, which defaults to `usual`.
 pub fn parse_listen(value: &str, usual: u16) -> Result<(&str, u16), String> {
     match value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((hosts, port)) => Ok((hosts, port.parse().map_err(|_| "use host:port")?)),
@@ -128,7 +131,7 @@ pub fn set_at_path(table: &mut Table, path: &str, value: impl Into<toml::Value>)
 }
 
 impl ImportedSettings {
-    /// `keys` are those that are in force on the host with this address.
+    /// Converts `keys`, the effective Patroni settings of the host at `ip`.
     pub fn from_patroni(
         keys: &PatroniSettings,
         spec: &ServiceSpec,
@@ -275,7 +278,8 @@ impl ImportedSettings {
                 let hosts = parse_listen(value, 5432)?.0.split(',').map(str::trim);
                 let others =
                     Vec::from_iter(hosts.filter(|it| !["127.0.0.1", "localhost"].contains(it)));
-                // A second address may be a virtual one, which comes and goes.
+                // Listen on all addresses if there are several, because one may be a virtual IP
+                // that is not always assigned.
                 if !matches!(others[..], ["0.0.0.0" | "*" | "[::]"] | [_, _, ..]) {
                     return Ok(KeyMapping::to("postgres.port"));
                 }
@@ -299,7 +303,7 @@ impl ImportedSettings {
             }
             "restapi.connect_address" => (&mut self.agent, "http.advertise", value.into()),
             "restapi.certfile" => {
-                // Without a file of its own, the key is in the certificate's.
+                // Unless `restapi.keyfile` is set, the private key is in the certificate file.
                 set_at_path(&mut self.agent, "http.tls.key", value);
                 self.add_note(ImportStatus::Warning, key, "the HTTP port also works without TLS");
                 (&mut self.agent, "http.tls.cert", value.into())
@@ -324,10 +328,11 @@ impl ImportedSettings {
                 self.is_excluded_from_reads = parse_bool(value)?;
                 return Ok(KeyMapping::to("policy.read_weights"));
             }
-            // This key comes after `failover_priority`, and wins as in Patroni.
+            // `nofailover` is processed after `failover_priority`, and so overrides it as in
+            // Patroni.
             "nofailover" if parse_bool(value)? => ("priority", 0.into()),
             "nofailover" => return Ok(KeyMapping::to("instances.priority")),
-            // An instance without the tag has 1 in Patroni, and 100 here.
+            // Scale by 100, because the default priority is 1 in Patroni and 100 in Regent.
             "failover_priority" => {
                 ("priority", parse_number(value)?.max(0).saturating_mul(100).into())
             }

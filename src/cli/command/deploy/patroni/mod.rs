@@ -1,5 +1,6 @@
-//! `regent deploy --patroni`: the files of a Patroni cluster become additions to the declaration and to the
-//! agents' files. [`yaml`] reads them, and [`keys`] has the place of each key.
+//! Implements `regent deploy --patroni`, which imports a Patroni cluster's settings into the
+//! service declaration and the agents' configuration files. `yaml` parses the Patroni files, and
+//! `keys` maps each key to its Regent equivalent.
 
 mod keys;
 mod yaml;
@@ -16,7 +17,8 @@ use self::yaml::PatroniSettings;
 use super::host::DeployHost;
 use crate::error::{CliError, CliResult};
 
-/// Patroni takes these only from the dynamic configuration, because all hosts need the same values.
+/// PostgreSQL parameters that Patroni reads only from its dynamic configuration, because all hosts
+/// need the same values.
 const DYNAMIC_ONLY: [&str; 10] = [
     "max_connections",
     "max_locks_per_transaction",
@@ -29,11 +31,12 @@ const DYNAMIC_ONLY: [&str; 10] = [
     "wal_level",
     "wal_log_hints",
 ];
-/// A host without a file of its own does not get these from that of another host.
+/// Host-specific keys, which a host without its own Patroni file does not inherit from another
+/// host's file.
 const HOST_SPECIFIC_KEYS: [&str; 4] =
     ["name", "tags.", "restapi.connect_address", "postgresql.connect_address"];
 
-/// The files as they were read.
+/// The parsed Patroni configuration files.
 #[derive(Default)]
 pub struct PatroniFiles {
     /// The output of `patronictl show-config`.
@@ -41,11 +44,11 @@ pub struct PatroniFiles {
     host_files: Vec<(PathBuf, PatroniSettings)>,
 }
 
-/// The result of an import.
+/// The result of importing a Patroni configuration.
 pub struct PatroniImport {
-    /// The text of the declaration.
+    /// The service declaration, as TOML.
     pub declaration: String,
-    /// The additions to each agent's file, by the name of its host.
+    /// Settings to add to each agent's configuration, keyed by host name.
     agents: BTreeMap<String, Table>,
     pub notes: BTreeSet<ImportNote>,
 }
@@ -74,7 +77,8 @@ impl PatroniFiles {
         Ok(files)
     }
 
-    /// The value that the files of the hosts agree on.
+    /// Returns the value of `key` in the hosts' files, or `None` if none sets it. Fails if the
+    /// files disagree.
     pub fn common_value(&self, key: &str) -> CliResult<Option<&str>> {
         match Vec::from_iter(BTreeSet::from_iter(
             self.host_files.iter().filter_map(|it| string_value(&it.1, key)),
@@ -89,7 +93,8 @@ impl PatroniFiles {
         }
     }
 
-    /// PostgreSQL's port.
+    /// Returns the port in `postgresql.parse_listen`, or `None` if no file sets that key. Fails if
+    /// the files disagree.
     pub fn port(&self) -> CliResult<Option<u16>> {
         let all = self.host_files.iter().filter_map(|it| string_value(&it.1, "postgresql.listen"));
         let ports: Result<BTreeSet<_>, _> =
@@ -105,7 +110,8 @@ impl PatroniFiles {
         Ok(port)
     }
 
-    /// The keys in force on a host, and those of its file that Patroni ignores.
+    /// Returns the effective Patroni settings of a host, and the keys in its local file that
+    /// Patroni ignores.
     fn effective_settings(&self, own: Option<&PatroniSettings>) -> (PatroniSettings, Vec<String>) {
         let shared = self.host_files.first().into_iter().flat_map(|it| it.1.clone());
         let shared = shared.filter(|(key, _)| {
@@ -133,7 +139,8 @@ impl PatroniFiles {
         (keys, ignored.into_keys().collect())
     }
 
-    /// `usual` is the declaration that `deploy` writes without an import, and `spec` its service.
+    /// Converts the Patroni settings for `hosts`. `usual` is the declaration that `deploy` writes
+    /// without an import, and `spec` is its parsed service.
     pub fn import(
         &self,
         hosts: &[DeployHost],
@@ -194,7 +201,8 @@ impl PatroniFiles {
     }
 }
 
-/// A parameter with one value on all hosts belongs to the service, and any other to its instance.
+/// Merges the imported settings into the service declaration. A PostgreSQL parameter with the same
+/// value on all hosts is set for the service, and any other is set per instance.
 fn merge_declaration(
     usual: &str,
     hosts: &[DeployHost],
@@ -233,7 +241,8 @@ fn merge(table: &mut Table, more: Table) {
 }
 
 impl PatroniImport {
-    /// The file of a host's agent, from the one that `deploy` writes without an import.
+    /// Merges a host's imported settings into `usual`, the agent configuration that `deploy` writes
+    /// without an import.
     pub fn agent_config(&self, host: &DeployHost, usual: &str) -> CliResult<String> {
         let mut file: Table = usual.parse().map_err(|error| import_error(format!("{error}")))?;
         set_at_path(&mut file, "http.patroni_metrics", true);
@@ -241,7 +250,7 @@ impl PatroniImport {
         Ok(file.to_string())
     }
 
-    /// Each key with its fate, the warnings last.
+    /// Renders a table that shows how each Patroni key was handled, with the warnings last.
     pub fn report(&self) -> String {
         let mut table =
             crate::render::table::TextTable::new(["Patroni key", "result", "in Regent"])

@@ -1,23 +1,26 @@
-//! Patroni's files as keys with dots. It reads them as Patroni does: with anchors and merge keys, and the
-//! last of two equal keys counts. Each scalar stays a text, because `on` and `0777` mean something to
-//! PostgreSQL.
+//! Parses a Patroni YAML file into a flat map with dotted keys. Like Patroni, it supports anchors
+//! and merge keys, and uses the last of two duplicate keys. Scalars stay strings, because values
+//! such as `on` and `0777` must reach PostgreSQL unchanged.
 
 use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Map, Value};
 
-/// Values by their paths. A list is one value, and a key without a value is absent.
+/// Patroni settings keyed by dotted path. A list is a single value, and keys without a value are
+/// omitted.
 pub type PatroniSettings = BTreeMap<String, Value>;
 
-/// Aliases of aliases could fill the memory, and nested lists the stack.
+/// Limits on alias expansion and nesting depth, which could otherwise exhaust the memory or the
+/// stack.
 const MAX_ALIASED_BYTES: usize = 1 << 20;
 const MAX_DEPTH: usize = 32;
 
 pub fn read(text: &str) -> Result<PatroniSettings, String> {
     let (mut anchors, mut aliased_bytes, mut keys) =
         (BTreeMap::<usize, Value>::new(), 0, PatroniSettings::new());
-    // The open lists and tables, each with its anchor. The first one has the documents.
+    // Stack of the unfinished sequences and mappings, each with its anchor. The bottom entry
+    // collects the documents.
     let mut open = vec![(0, Vec::new())];
     for event in Parser::new_from_str(text) {
         let (event, span) =
@@ -73,7 +76,8 @@ fn is_null(text: &str) -> bool {
     ["", "~", "null", "Null", "NULL"].contains(&text)
 }
 
-/// From keys and values in turn.
+/// Builds a mapping from alternating keys and values, resolving merge keys. Returns `None` if a key
+/// is not a string.
 fn build_mapping(items: &[Value]) -> Option<Map<String, Value>> {
     let (mut merged, mut own) = (Map::new(), Map::new());
     for pair in items.chunks_exact(2) {

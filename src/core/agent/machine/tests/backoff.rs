@@ -1,4 +1,4 @@
-//! A standby whose start is slower than the failovers around it.
+//! Tests a standby that takes longer to start than the interval between successive failovers.
 
 use super::*;
 

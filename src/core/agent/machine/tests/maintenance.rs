@@ -1,5 +1,6 @@
-//! Work on the agent or on the coordinators does not stop a healthy primary: the pause (E5), the grace period
-//! (E6), and the hold that survives a restart (K10).
+//! Tests that maintenance of the agent or the coordinators does not stop a healthy primary. The
+//! tests cover the rules for the maintenance pause (E5), the shutdown grace period (E6) and
+//! failsafe state persistence (K10).
 
 use super::rig::Happens::{Declared, Nodes, Passes, Paused, Restarts, Stops, Streams, Writes};
 use super::rig::{Disk, RPO_MS, Rig, TTL_MS};

@@ -1,4 +1,6 @@
-//! The machine keeps each promise that the log may hold (K7, H7), also across restarts of the agent (K10).
+//! Tests that the agent keeps every guarantee that its renewals may have recorded in the Raft log,
+//! even across agent restarts. The tests cover the rules for witness confirmation (K7), the
+//! recovery point deadline (H7) and failsafe state persistence (K10).
 
 use proptest::prelude::*;
 

@@ -1,6 +1,6 @@
-//! A primary's machine over time. The rig plays the log, the fencer, the agent's disk, clients, and the
-//! standbys `b` and `c`, which are in another region than `a`. After each tick it checks the promises of the
-//! last committed renewal.
+//! Test fixture that runs the agent state machine of the primary `a` over time. It simulates the
+//! Raft log, the fencer, the agent's disk, clients, and the standbys `b` and `c` in another region.
+//! After each tick, it checks the guarantees stated in the last committed renewal.
 
 use super::*;
 use crate::agent::RenewalReports;

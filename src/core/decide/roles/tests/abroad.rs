@@ -1,4 +1,5 @@
-//! The question before the fence: `a` and `b` in `eu` are cut off, and `c` in `us` is left.
+//! Tests cross-region failovers, where the approval request precedes the fencing of the old
+//! primary. Instances `a` and `b` in `eu` are unreachable, and only `c` in `us` remains.
 
 use super::bench::*;
 use super::regions::over_regions;

@@ -1,4 +1,4 @@
-//! Alerts, and the outbox of their notifications.
+//! Tests when alerts open and close, and the outbox that queues their notifications.
 
 use proptest::prelude::*;
 

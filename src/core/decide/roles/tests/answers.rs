@@ -1,4 +1,4 @@
-//! Whose yes counts, for what, and for how long.
+//! Tests whose approval counts, what an approval allows, and how long it remains valid.
 
 use proptest::prelude::*;
 

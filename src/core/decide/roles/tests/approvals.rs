@@ -1,4 +1,5 @@
-//! Approval requests of cutovers and of weaker policies, and their conversion at feature level 18.
+//! Tests the approval requests for cutovers and for changes that weaken a policy, including their
+//! conversion when the cluster reaches feature level 18.
 
 use regent_formats::Format;
 

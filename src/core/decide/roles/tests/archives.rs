@@ -1,4 +1,5 @@
-//! An archive has one writer (R11), and a grant never reuses one of its timelines (D9).
+//! Tests the single archive writer rule (R11) and the unique timeline rule (D9). Only one service
+//! writes to a WAL archive, and a new primary never reuses a timeline that the archive contains.
 
 use regent_formats::Format;
 

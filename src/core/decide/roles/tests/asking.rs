@@ -1,4 +1,4 @@
-//! `ask_before_failover` (H9).
+//! Tests the `ask_before_failover` policy, which applies the automatic failover approval rule (H9).
 
 use super::abroad::refusal;
 use super::bench::*;

@@ -1,4 +1,4 @@
-//! A candidate to which clients could not write.
+//! Tests how a failover treats a candidate that could not accept client writes after its promotion.
 
 use super::bench::*;
 use crate::role::condition::{ConditionKind, InstanceCondition};

@@ -1,8 +1,7 @@
-//! A small world: the state, a leader that decides, and three instances that do what the core's
-//! [`next`] says. Time is a number; a tick is 50 ms.
-//!
-//! After every tick: at most one instance is open to clients under the newest epoch, epochs rise,
-//! and that one holds everything that was ever acknowledged.
+//! Test fixture that simulates a service in ticks of 50 ms, with the state machine, the Raft
+//! leader's decisions and three instances that take the steps returned by [`next`]. After every
+//! tick, it checks that epochs increase and that at most one instance accepts clients under the
+//! newest epoch. That instance must have every write that was ever acknowledged.
 
 mod agents;
 

@@ -1,4 +1,5 @@
-//! Resting agents (protocol.md Q): who may rest, when the leader calls, and what it waits for.
+//! Tests idle polling (rules Q1 to Q8 in protocol.md): which agents may poll less often, when the
+//! Raft leader wakes them, and which answers it waits for.
 
 use super::bench::*;
 use crate::agent::instruct::{InstructionRows, build_instruction};

@@ -1,4 +1,4 @@
-//! A service at rest: what ends the rest, and when.
+//! Tests which events make the Raft leader evaluate an idle service again, and how soon.
 
 use super::super::LeaderView;
 use super::super::idle::ReconcileInputVersions;

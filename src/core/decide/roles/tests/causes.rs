@@ -1,4 +1,5 @@
-//! The cause that a summary gives for an outage, and the problems that it calls minor.
+//! Tests which cause a health summary reports for an outage, and which problems it classifies as
+//! minor.
 
 use super::bench::*;
 use super::drills::{Site, plan};

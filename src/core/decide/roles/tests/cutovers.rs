@@ -1,4 +1,5 @@
-//! Cutovers, with agents that halt by the real core and report as they are told.
+//! Tests cutovers, such as restores. The simulated agents stop their servers through the real agent
+//! logic, and send the reports that each test specifies.
 
 use std::cmp::Ordering;
 

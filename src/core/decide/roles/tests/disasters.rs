@@ -1,4 +1,5 @@
-//! Drills that lose an area (V4), and schedules of drills.
+//! Tests scheduled drills, and drills that simulate losing a zone or region under the lossless
+//! drill rule (V4).
 
 use regent_formats::Format;
 

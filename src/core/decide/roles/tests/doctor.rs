@@ -1,4 +1,5 @@
-//! Each finding of `regent doctor` is planted in a sound service, and must be the only news.
+//! Tests the findings of `regent doctor`. Each test introduces one defect into a healthy service,
+//! and expects the matching finding to be the only new one.
 
 use super::bench::*;
 use super::drills::Site;

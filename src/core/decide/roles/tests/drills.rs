@@ -1,4 +1,4 @@
-//! Drills, as the leader carries them out.
+//! Tests how the Raft leader starts, runs and ends failover drills.
 
 use std::collections::BTreeMap;
 

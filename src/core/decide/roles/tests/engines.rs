@@ -1,4 +1,5 @@
-//! Programs, and databases behind drivers (protocol.md N): the real agents, leader and log over fake servers.
+//! Tests singleton programs and driver-managed databases (rules N1 to N17 in protocol.md). The real
+//! agent logic, leader decisions and state machine run against fake servers.
 
 mod host;
 mod mutants;

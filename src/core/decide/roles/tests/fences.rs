@@ -1,4 +1,5 @@
-//! An open fence, driven by receipts.
+//! Tests how a failover or switchover proceeds after fencing has begun, as the instances' fence
+//! acknowledgements arrive.
 
 use super::bench::*;
 use crate::command::{RoleCommand, StateCommand};

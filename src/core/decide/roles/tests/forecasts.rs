@@ -1,4 +1,5 @@
-//! The forecast, and the answers of the stop check and of an evacuation that rest on it.
+//! Tests the forecast of what an event would do to a service. Also tests the two features that
+//! depend on it: the check whether an instance or host may stop, and evacuations.
 
 use super::bench::*;
 use super::outs::with_a_running_hook;

@@ -1,4 +1,5 @@
-//! A restore of the coordinators, after which the former primary does not report (protocol.md G1 to G4).
+//! Tests the case where the coordinators are restored from a backup and the former primary does not
+//! report (rules G1 to G4 in protocol.md).
 
 use regent_formats::Format;
 

@@ -1,4 +1,5 @@
-//! A failover that cannot help does not begin.
+//! Tests that the Raft leader starts no failover that could not help, for example when no instance
+//! can replicate from any other.
 
 use super::bench::*;
 use crate::role::FenceKind;

@@ -1,4 +1,5 @@
-//! A role change reaches the instance or the region that was asked for, or its record names the miss.
+//! Tests that a role change either reaches the requested instance or region, or records that it
+//! missed that target.
 
 use super::bench::*;
 use crate::authz::{AccessRole, Principal};

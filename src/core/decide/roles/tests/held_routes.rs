@@ -1,4 +1,5 @@
-//! The write route of a primary that is cut off from the coordinators only (K9).
+//! Tests the failsafe write route rule (K9), which keeps the write route of a primary that has lost
+//! contact only with the coordinators.
 
 use super::bench::*;
 use super::summaries::Watched;

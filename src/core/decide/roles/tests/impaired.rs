@@ -1,4 +1,5 @@
-//! Conditions of instances: what people are told, and which instances may not be primary.
+//! Tests instance conditions, such as a full or stalled disk: what is reported to operators, and
+//! which conditions disqualify an instance from being the primary.
 
 use super::bench::*;
 use crate::role::condition::{ConditionKind, InstanceCondition};

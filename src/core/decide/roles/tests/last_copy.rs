@@ -1,4 +1,5 @@
-//! The way back for data in quarantine (protocol.md B3b).
+//! Tests the last copy recovery rule (B3b), which allows quarantined data to be promoted after an
+//! approval.
 
 use regent_formats::Format;
 

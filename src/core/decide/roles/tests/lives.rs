@@ -1,4 +1,5 @@
-//! From beginning to end: agents that do what the core says, and a leader that decides.
+//! Tests complete role changes, from the first primary to failovers and switchovers. Simulated
+//! agents follow the real agent logic, and the real leader logic makes the decisions.
 
 use super::bench::*;
 use crate::role::RoleChangePhase;

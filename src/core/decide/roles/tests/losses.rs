@@ -1,4 +1,5 @@
-//! A candidate that was granted and ended before it covered anything: what the next one is judged by.
+//! Tests how the next candidate is evaluated when a newly chosen primary fails before it has
+//! replicated anything to its synchronous standbys.
 
 use super::bench::*;
 use crate::command::{RoleCommand, StateCommand};

@@ -1,5 +1,5 @@
-//! What the log and the leader make of a primary that outlives its lease in a pause (E5) or a grace period
-//! (E6).
+//! Tests how the state machine and the Raft leader treat a primary that outlives its lease, under
+//! the maintenance pause rule (E5) or the shutdown grace period rule (E6).
 
 use regent_formats::Format;
 

@@ -1,4 +1,4 @@
-//! Moves, as the leader carries them out.
+//! Tests how the Raft leader carries out evacuations and failbacks.
 
 use super::abroad::refusal;
 use super::bench::*;

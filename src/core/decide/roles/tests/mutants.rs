@@ -1,4 +1,5 @@
-//! Each rule of `Mutant::OF_THE_CORE` is left out once, and its test must fail.
+//! Mutation tests: each safety rule in `Mutant::CORE_MUTANTS` is disabled in turn, and the test of
+//! that rule must then fail.
 
 use super::{
     abroad, answers, asking, calls, disasters, former, held_routes, last_copy, moves, outs,

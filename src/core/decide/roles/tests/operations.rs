@@ -1,4 +1,5 @@
-//! The records of operations follow the rows of each family.
+//! Tests that operation records track the underlying state of each kind of operation, such as a
+//! switchover, cutover or evacuation.
 
 use super::bench::*;
 use super::cutovers::restore;

@@ -1,4 +1,5 @@
-//! The end of an old primary, proved by time or by a hook.
+//! Tests two ways to prove that an old primary has stopped: the expiry of its failsafe time limit,
+//! and a fence hook.
 
 use super::abroad::{LIMIT_MS, limited, refusal};
 use super::bench::*;

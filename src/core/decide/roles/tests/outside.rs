@@ -1,4 +1,5 @@
-//! The takeover from an outside primary (protocol.md O).
+//! Tests the takeover from an external primary that Regent does not manage (rules O1 to O5 in
+//! protocol.md).
 
 use regent_formats::Format;
 

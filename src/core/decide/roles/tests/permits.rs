@@ -1,4 +1,5 @@
-//! The stop check and its permits (protocol.md V).
+//! Tests the check whether an instance may safely stop, and the disruption permits that depend on
+//! it (the V rules in protocol.md).
 
 use std::collections::BTreeSet;
 

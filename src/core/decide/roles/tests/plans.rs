@@ -1,4 +1,5 @@
-//! A switchover that is announced: the primary checkpoints first, then it is fenced.
+//! Tests the preparation of a switchover, in which the primary runs a checkpoint before it is
+//! fenced.
 
 use super::bench::*;
 use crate::command::{RoleCommand, StateCommand};

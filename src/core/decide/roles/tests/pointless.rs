@@ -1,4 +1,5 @@
-//! An operator's failover is refused if it could only kill a healthy primary.
+//! Tests that a manual failover is refused if it would kill a healthy primary while no standby
+//! could take over.
 
 use super::bench::*;
 use crate::decide::futile_failover;

@@ -1,4 +1,5 @@
-//! The one list of problems, the forecast of the next failover, and the wait for a slow replay.
+//! Tests the problem list in a service's health summary, the forecast of its next failover, and the
+//! wait for a slow WAL replay.
 
 use regent_formats::Format;
 

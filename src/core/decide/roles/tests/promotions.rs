@@ -1,4 +1,5 @@
-//! A candidate whose first commit waits for a recovery.
+//! Tests slow promotions, where the first commit of the new primary waits for an instance that is
+//! still in recovery.
 
 use super::bench::*;
 use crate::role::FenceAckKind;

@@ -1,4 +1,5 @@
-//! Which services the leader looks at, and how soon a new leader acts.
+//! Tests which services the Raft leader evaluates at a given time, and how soon a newly elected
+//! leader acts.
 
 use super::super::{ChangedServices, LeaderView, RoleDecider, ServiceMemory};
 use super::bench::*;

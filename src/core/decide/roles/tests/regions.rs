@@ -1,4 +1,5 @@
-//! A service over two regions: `a` and `b` in one, `c` alone in the other.
+//! Tests a service that spans two regions. Instances `a` and `b` are in one region, and `c` is
+//! alone in the other.
 
 use super::bench::*;
 use super::plans::announce;

@@ -1,4 +1,5 @@
-//! Relays (D20): `a` leads in one region, and `b` and `c` are in another one.
+//! Tests the cascading replication rule (D20), under which a standby relays WAL to other standbys.
+//! The primary `a` is in one region, and the standbys `b` and `c` are in another.
 
 use regent_formats::Format;
 

@@ -1,7 +1,7 @@
-//! Each command that a summary suggests is run in the state that suggested it, and must make progress.
-//!
-//! The command is read from the sentence that an operator sees, and [`run`] turns it into the log entry that
-//! a coordinator would propose. A test of the command line checks that the same sentences parse.
+//! Tests that each command suggested by a health summary makes progress in the state for which it
+//! was suggested. The command is extracted from the text that an operator sees, and [`run`]
+//! converts it to the log entry that a coordinator would propose. A separate test of the CLI checks
+//! that the same commands parse.
 
 use std::collections::BTreeSet;
 

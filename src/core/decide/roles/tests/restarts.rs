@@ -1,5 +1,5 @@
-//! Restarts and reloads below the feature level of permits, beside a standby that is away, does not stream,
-//! or lags.
+//! Tests restarts and reloads while a standby is unreachable, not streaming or lagging. The cluster
+//! runs below the feature level that introduced disruption permits.
 
 use super::bench::*;
 use super::permits::settle;

@@ -1,4 +1,5 @@
-//! Guards of a whole declaration, its one revision, and bindings.
+//! Tests access control for service declarations: which changes require approval, the single
+//! revision that covers a whole declaration, and the bindings that restrict an identity.
 
 use regent_formats::{Format, fuzz};
 

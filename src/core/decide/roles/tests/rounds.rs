@@ -1,4 +1,5 @@
-//! The order of a planned move of six services. The test itself ends each operation that the move begins.
+//! Tests the order in which a planned evacuation moves six services. The test itself completes or
+//! fails each switchover that the evacuation starts.
 
 use super::bench::{at, name, spec};
 use crate::authz::{AccessRole, Principal};

@@ -1,4 +1,4 @@
-//! Operations that wait for routers.
+//! Tests operations, such as switchovers, that wait for routers to apply a route change.
 
 use super::bench::*;
 use super::plans::announce;

@@ -1,4 +1,4 @@
-//! A primary that is slow is told from one that is dead.
+//! Tests that failure detection distinguishes a slow primary from a dead one.
 
 use super::bench::*;
 use crate::authz::Principal;

@@ -1,4 +1,5 @@
-//! The names under which the instances of a service stream (D18).
+//! Tests the names that instances use for their replication streams under the replication stream
+//! identity rule (D18).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Health summaries, and the record of outages and losses.
+//! Tests the health summaries of services, and the recording of outages and data loss.
 
 use regent_formats::Format;
 

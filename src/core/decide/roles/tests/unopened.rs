@@ -1,4 +1,5 @@
-//! A new primary that never opens, because the only other instance of its region is gone.
+//! Tests a new primary that never starts to accept clients, because the only other instance in its
+//! region is down.
 
 use super::bench::*;
 use super::drills::{Site, plan};

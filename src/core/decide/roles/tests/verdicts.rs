@@ -1,4 +1,5 @@
-//! Each row of the table of verdicts.
+//! Tests each row of the decision table from which the Raft leader determines whether a primary is
+//! alive or dead.
 
 use super::bench::*;
 use crate::decide::facts::LeaderFacts;

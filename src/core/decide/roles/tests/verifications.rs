@@ -1,4 +1,6 @@
-//! Verifications: their orders, the differences that stay known, and those that the policy asks for.
+//! Tests verifications, which compare the data of the primary and its standbys. The tests cover the
+//! instructions to agents, how long a difference stays recorded, and verifications that the policy
+//! starts.
 
 use regent_formats::Format;
 

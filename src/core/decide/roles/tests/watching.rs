@@ -1,5 +1,5 @@
-//! A holder without a fence: when one is opened, and how the sync set follows the standbys that
-//! stream.
+//! Tests how the Raft leader monitors a primary while no role change is in progress: when it starts
+//! fencing, and how the set of synchronous standbys follows the standbys that stream.
 
 use super::bench::*;
 use crate::command::{RoleCommand, SessionCommand, StateCommand};

@@ -1,4 +1,5 @@
-//! Freezes, scheduled switchovers, and outages beside maintenance.
+//! Tests freeze windows, scheduled switchovers, and the accounting of outages that overlap a
+//! maintenance window.
 
 use super::abroad::refusal;
 use super::bench::*;

@@ -1,4 +1,6 @@
-//! What the log and the leader make of the promises of renewals (K8, H8).
+//! Tests how the state machine and the Raft leader use the guarantees that a primary states in its
+//! lease renewals. The tests cover the witness fencing rule (K8) and the recovery point bound rule
+//! (H8).
 
 use super::abroad::refusal;
 use super::bench::*;

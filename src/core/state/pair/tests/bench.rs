@@ -1,4 +1,5 @@
-//! The pair `shop` of the sites `eu` and `us`, with the partitions `emea` and `amer`.
+//! Test fixture for the active-active pair `shop`. Its two halves (sites) are `eu` and `us`, and
+//! its partitions are `emea` and `amer`.
 
 use crate::authz::{AccessRole, Principal};
 use crate::command::{ClusterCommand, CommandEntry, Expect, SpecCommand, StateCommand};

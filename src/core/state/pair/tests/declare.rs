@@ -1,4 +1,5 @@
-//! What a declaration refuses, and what a pair demands of services.
+//! Tests which declarations of an active-active pair are refused, and which requirements a pair
+//! places on its two services.
 
 use super::bench::{Bench, EU, US, done, name, partition, refused, service, shop, site, unchanged};
 use crate::command::{Expect, ServiceCommand, StateCommand};

@@ -1,4 +1,6 @@
-//! A partition changes its owner only by both receipts of the present order and the present primaries.
+//! Tests the handover of a partition between the two halves of an active-active pair. The owner
+//! changes only after the current primaries of both halves have acknowledged the current handover
+//! request.
 
 use super::bench::{Bench, EU, US, agent, done, refused, site, unchanged};
 use crate::command::{StateCommand, VerifyCommand};

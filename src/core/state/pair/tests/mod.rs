@@ -1,4 +1,5 @@
-//! Tests of pairs from the outside: entries in; rows, orders, proposals and routes out.
+//! Black-box tests of active-active pairs. They apply log entries, and check the resulting state,
+//! instructions for agents, leader proposals and routes.
 #![allow(clippy::unwrap_used)]
 
 mod bench;

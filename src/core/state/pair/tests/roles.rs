@@ -1,4 +1,5 @@
-//! The commands that drive the role of a site, without agents and without a decider.
+//! Test helpers that drive role changes in one half of an active-active pair by applying commands
+//! directly, without agents or the leader's decision logic.
 
 use super::bench::{Bench, HOLD_MS, INSTANCES, agent, done, name, site};
 use crate::authz::Principal;

@@ -1,4 +1,4 @@
-//! The routes of `shop/emea` in each stage.
+//! Tests the routes of the partition `shop/emea` in each phase of a handover, takeover or reload.
 
 use super::bench::{Bench, EU, US, done, name, site};
 use crate::route::table::{

@@ -1,4 +1,6 @@
-//! A new pair, and one in a restored log, learns its owners from the sites' databases (P4).
+//! Tests the partition ownership recovery rule (P4). An active-active pair that is new, or restored
+//! from a coordinator backup, learns the owners of its partitions from the databases of its two
+//! halves.
 
 use super::bench::{Bench, EU, HEARD, US, done, refused, unchanged};
 use crate::id::{Epoch, Revision};

@@ -1,4 +1,6 @@
-//! The loss of `eu`: the question, its bound, the answers, the proof, the pledge and the return.
+//! Tests the takeover after `eu`, one half of an active-active pair, is lost. The tests cover the
+//! approval request, its loss bound, the votes, the fencing proof, the survivor's durable promise
+//! and the return of `eu`.
 
 use super::bench::{
     Bench, EU, HEARD, HOLD_MS, INSTANCES, US, done, person, refused, service, site, unchanged,

@@ -1,4 +1,5 @@
-//! What the bench's agents and servers do in one tick: hear, renew, take a step, stream and report.
+//! Simulates one tick of the test fixture's agents and servers. Each receives its desired role,
+//! renews its lease, takes a step, streams WAL and sends a report.
 
 use super::*;
 use crate::agent::HaltLevel;

@@ -1,4 +1,5 @@
-//! The real agent's machine over a fake engine, a fake fencer, and a link without delay.
+//! A simulated host that runs the real agent state machine with a fake engine, a fake fencer and a
+//! zero-latency connection to the coordinators.
 
 use super::super::bench::{Bench, at, name, service};
 use crate::agent::instruct::{InstructionRows, build_instruction};

@@ -1,4 +1,5 @@
-//! Each rule of other engines that the core keeps is left out once, and its test must fail.
+//! Mutation tests for engines other than PostgreSQL: each of their safety rules in this crate is
+//! disabled in turn, and the test of that rule must then fail.
 
 use super::{requests, stalls};
 use crate::mutant::{Mutant, with};

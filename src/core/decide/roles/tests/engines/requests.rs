@@ -1,5 +1,6 @@
-//! The candidate of an approval request when servers return in the wrong order, or without a position
-//! (protocol.md H10, N15, N16).
+//! Tests which candidate an approval request proposes when a stale server returns first, or a
+//! server returns without a replication position. The tests cover the rules for superseded approval
+//! requests (H10), unknown replication positions (N15) and incomparable servers (N16).
 
 use super::super::abroad::refusal;
 use super::super::bench::*;

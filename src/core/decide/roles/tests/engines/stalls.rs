@@ -1,4 +1,5 @@
-//! A primary that is busy (protocol.md H11), and promotions that fail (N9).
+//! Tests a busy driver-managed primary under the stalled primary rule (H11), and failed promotions
+//! under the standby preservation rule (N9).
 
 use regent_formats::Format;
 
