@@ -30,7 +30,7 @@ fix: ## format the code, and rewrite generated code, references and expected res
 	cargo fmt --all
 	UPDATE=1 cargo test --locked --workspace -q --test generated
 	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib -- state::tests::script summary::code
-	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-verbs --lib -- status::tests declare::tests
+	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-cli --lib -- status::tests declare::tests
 	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
 
 verify: ## the gate, as CI runs it: demo, test, check, operator, and a fixed list of labs

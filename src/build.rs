@@ -17,7 +17,7 @@ const SOURCES: [&str; 8] = [
     "Cargo.lock",
 ];
 /// Placeholder that `git archive` replaces with the commit hash, as configured in `.gitattributes`.
-const ARCHIVE_COMMIT: &str = "565f0de39bcaa4277fa2e59ebfa93d0c13f682ea";
+const ARCHIVE_COMMIT: &str = "$Format:%H$";
 const SHORT_HASH_LEN: usize = 7;
 
 fn git(args: &[&str]) -> Option<String> {

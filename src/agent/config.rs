@@ -1,6 +1,7 @@
 //! Reads and validates `agent.toml`, which identifies the instance, the coordinators to connect to,
 //! and the location of the database.
 
+pub(crate) mod host_rules;
 pub(crate) mod other;
 mod variables;
 mod watchdog;
@@ -16,7 +17,7 @@ use serde::Deserialize;
 
 use self::other::{DriverConfig, ONE_ENGINE_HINT, ProgramConfig};
 use self::variables::deserialize_variables;
-use crate::pod_fencer::FencerMode;
+use crate::guard::container::FencerMode;
 
 /// The contents of `agent.toml`. `P` is the type of its `postgres` table.
 #[derive(Clone, Debug, Deserialize)]
@@ -552,8 +553,10 @@ impl PostgresConfig {
     fn check(&self) -> Result<(), AgentConfigError> {
         let value =
             |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
-        if let Some(entry) =
-            self.forbid_declared.iter().find(|it| !crate::host_rules::is_valid_forbid_entry(it))
+        if let Some(entry) = self
+            .forbid_declared
+            .iter()
+            .find(|it| !crate::config::host_rules::is_valid_forbid_entry(it))
         {
             let fix = "write \"access\", \"privileged\", or a parameter's name, which may end in *";
             return value("postgres.forbid_declared", format!("{entry:?} is not valid"), fix);

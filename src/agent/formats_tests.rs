@@ -5,7 +5,7 @@ use regent_core::agent::AgentState;
 use regent_fencer::two_slot;
 use regent_formats::Format;
 
-use crate::state_file::AgentStateFile;
+use crate::state::file::AgentStateFile;
 
 #[test]
 fn notebooks_are_read_and_written_as_each_release_did() {

@@ -15,10 +15,10 @@ use regent_fencer::wire::StopMode;
 
 use crate::guard::GuardError;
 use crate::local;
+use crate::postgres::steps::StepExecutor;
+use crate::postgres::tasks::TaskChannels;
 use crate::status::StatusPage;
 use crate::step_error::StepError;
-use crate::steps::StepExecutor;
-use crate::tasks::TaskChannels;
 
 /// The server that an agent manages. Each implementation probes the server in its own tasks, and
 /// sends reports to the main loop.

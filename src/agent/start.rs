@@ -16,20 +16,24 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::AgentConfig;
 use crate::config::other::AgentFile;
-use crate::cutover::work::{CutoverReporter, CutoverWorker};
-use crate::cutover::{CutoverHandle, CutoverInput};
 use crate::guard::FencerHandle;
+use crate::local;
 use crate::postgres::catalog;
+use crate::postgres::cutover::work::{CutoverReporter, CutoverWorker};
+use crate::postgres::cutover::{CutoverHandle, CutoverInput};
+use crate::postgres::monitor::{certificates, config_check, probes};
 use crate::postgres::options::engine_options;
+use crate::postgres::site::SiteMember;
+use crate::postgres::steps::StepExecutor;
+use crate::postgres::steps::checkpoint;
+use crate::postgres::tasks::TaskChannels;
+use crate::postgres::tasks::service_settings;
 use crate::report::TaskReport;
-use crate::runtime::AgentRuntime;
+use crate::runtime::runtime::AgentRuntime;
 use crate::server::{ManagedPostgres, PostgresPeerProber};
-use crate::site::SiteMember;
 use crate::start_error::StartError;
-use crate::steps::StepExecutor;
-use crate::tasks::TaskChannels;
+use crate::state::volume;
 use crate::ticker::Ticker;
-use crate::{certificates, local, prepare, probes, service_settings, settings, volume};
 
 /// Timeout for querying the state of a server that is already running when the agent starts.
 const INITIAL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -112,7 +116,7 @@ async fn run_postgres_agent(
         pauses,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::logins::probe_logins(
+    tasks.spawn(erased(crate::postgres::monitor::logins::probe_logins(
         engine.clone(),
         guard.clone(),
         ticker.clone(),
@@ -129,7 +133,7 @@ async fn run_postgres_agent(
         reports.clone(),
     );
     tasks.spawn(erased(sessions));
-    let host_rules = crate::host_rules::HostRules::from_config(&config.postgres);
+    let host_rules = crate::config::host_rules::HostRules::from_config(&config.postgres);
     let (is_written, has_settings) = watch::channel(false);
     tasks.spawn(erased(service_settings::reconcile_settings(
         engine.clone(),
@@ -139,7 +143,7 @@ async fn run_postgres_agent(
         is_written,
         reports.clone(),
     )));
-    tasks.spawn(erased(settings::watch(
+    tasks.spawn(erased(config_check::watch(
         engine.clone(),
         ticker.clone(),
         is_paused,
@@ -170,7 +174,7 @@ async fn run_postgres_agent(
     let (peers, to_try) = watch::channel(None);
     let of_tls = config.postgres.tls.iter().flat_map(|it| [&it.cert, &it.key, &it.ca]);
     let files = of_tls.chain([&config.postgres.passfile]).cloned().collect();
-    tasks.spawn(erased(crate::peer_logins::run(
+    tasks.spawn(erased(crate::postgres::monitor::peer_logins::run(
         engine.clone(),
         files,
         ticker.clone(),
@@ -178,7 +182,7 @@ async fn run_postgres_agent(
         reports.clone(),
     )));
     let (health, checked) = watch::channel(None);
-    tasks.spawn(erased(crate::health::watch(
+    tasks.spawn(erased(crate::postgres::monitor::health::watch(
         engine.clone(),
         ticker.clone(),
         checked,
@@ -207,31 +211,35 @@ async fn run_postgres_agent(
         reports.clone(),
     )));
     let archive = config.backup.is_some().then(|| postgres.clone() as _);
-    tasks.spawn(erased(prepare::prepare_switchovers(
+    tasks.spawn(erased(checkpoint::prepare_switchovers(
         engine.clone(),
         archive,
         announced,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::slots::sync_logical_slots(
+    tasks.spawn(erased(crate::postgres::tasks::slots::sync_logical_slots(
         engine.clone(),
         ticker.clone(),
         slot_topology.clone(),
     )));
     let runs = slot_topology.clone();
-    tasks.spawn(erased(crate::relays::advance_cascaded_slots(
+    tasks.spawn(erased(crate::postgres::steps::relays::advance_cascaded_slots(
         engine.clone(),
         runs.clone(),
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::data_size::measure(engine.clone(), runs.clone(), reports.clone())));
-    tasks.spawn(erased(crate::retention::limit_slot_retention(
+    tasks.spawn(erased(crate::postgres::monitor::data_size::measure(
+        engine.clone(),
+        runs.clone(),
+        reports.clone(),
+    )));
+    tasks.spawn(erased(crate::postgres::tasks::retention::limit_slot_retention(
         engine.clone(),
         ticker.clone(),
         runs,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::slots::maintain_slots(
+    tasks.spawn(erased(crate::postgres::tasks::slots::maintain_slots(
         engine.clone(),
         ticker.clone(),
         slot_topology,
@@ -246,14 +254,14 @@ async fn run_postgres_agent(
     ));
     tasks.spawn(erased(Arc::clone(&member).work()));
     let state_dir = config.state_dir.clone();
-    tasks.spawn(erased(crate::repair::serve(
+    tasks.spawn(erased(crate::postgres::repair::serve(
         state_dir,
         server,
         ticker.clone(),
         Arc::clone(page),
         reports.clone(),
     )));
-    let verifications = crate::verify::Verifications::default();
+    let verifications = crate::postgres::tasks::verify::Verifications::default();
     tasks.spawn(erased(verifications.worker(postgres.clone(), reports.clone())));
     let cutovers = spawn_cutover_tasks(&config, postgres.clone(), &guard, &ticker, &reports, tasks);
     if let Some(source) = &config.postgres.passfile_source {
@@ -269,7 +277,8 @@ async fn run_postgres_agent(
         };
         tasks.spawn(erased(reconciler.run(cutovers.input.subscribe())));
     }
-    let external_primary = crate::external_primary::start(&engine, &guard, &reports, tasks);
+    let external_primary =
+        crate::postgres::tasks::external_primary::start(&engine, &guard, &reports, tasks);
     let (peer_prober, postgres) = (Arc::new(PostgresPeerProber(postgres)), &config.postgres);
     let server = ManagedPostgres {
         executor: StepExecutor {
@@ -325,7 +334,7 @@ fn spawn_cutover_tasks(
 ) -> CutoverHandle {
     let (input, heard) = watch::channel(CutoverInput::default());
     let has_program = config.backup.is_some();
-    tasks.spawn(erased(crate::backups::maintain_archive(
+    tasks.spawn(erased(crate::postgres::tasks::backups::maintain_archive(
         postgres.clone(),
         Arc::new(guard.clone()),
         has_program,
@@ -341,14 +350,18 @@ fn spawn_cutover_tasks(
         )));
     }
     if config.postgres.restore_command.is_some() {
-        tasks.spawn(erased(crate::backups::watch_restores(
+        tasks.spawn(erased(crate::postgres::tasks::backups::watch_restores(
             postgres.clone(),
             ticker.clone(),
             heard.clone(),
             reports.clone(),
         )));
     }
-    tasks.spawn(erased(crate::delay::watch(postgres.clone(), ticker.clone(), reports.clone())));
+    tasks.spawn(erased(crate::postgres::monitor::delay::watch(
+        postgres.clone(),
+        ticker.clone(),
+        reports.clone(),
+    )));
     let outcome = Arc::default();
     let worker = CutoverWorker {
         staging: Box::new(Staging::new(
@@ -385,7 +398,9 @@ async fn adopt_running_server(
         // There is no need to check whether clients can connect. Admitting them again is harmless,
         // and so is locking them out again before a promotion.
         Ok(seen) => {
-            let own = crate::streams::classify(&seen.senders, &book.stream_names, &[]).genuine;
+            let own =
+                crate::postgres::monitor::streams::classify(&seen.senders, &book.stream_names, &[])
+                    .genuine;
             known.record_poll(
                 asked,
                 local::observation_to_core(seen, own),

@@ -5,16 +5,19 @@
 //! itself: the coordinators decide what is allowed, and `regent-core` validates declarations.
 //!
 //! `args` defines the command line, and `dispatch` calls the matching module of `command`. Shared
-//! infrastructure is in `regent-cli-base`, commands that only call the cluster are in
-//! `regent-verbs`, and test cluster commands are in `regent-lab-cli`.
+//! infrastructure is in `regent-cli-base`, and test cluster commands are in `regent-lab-cli`.
 
 pub mod args;
 pub mod backup_encryption;
 pub mod command;
+pub mod declare;
 pub mod dispatch;
+pub mod follow;
 mod help;
 mod help_all;
 mod help_groups;
+pub mod instant;
+pub mod level;
 mod other_tools;
 pub mod reference;
 
@@ -24,8 +27,6 @@ use std::time::Duration;
 use regent_cli_base::{audit, private_file};
 pub use regent_cli_base::{config, connect, context, duration, error, render};
 pub use regent_rpc::release::set_commit;
-pub use regent_verbs::{declare, follow};
-use regent_verbs::{instant, level};
 
 use crate::args::Cli;
 use crate::context::CommandContext;

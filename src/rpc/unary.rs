@@ -1,7 +1,7 @@
 //! The shared code path of all unary RPCs in the generated servers.
 //!
 //! tonic's server is generic over the request and response types, so it would be compiled once per
-//! RPC. Here it sees only bytes. `tests/generate/servers.rs` makes the generated servers call
+//! RPC. Here it sees only bytes. `tests/support/generate/servers.rs` makes the generated servers call
 //! [`serve`].
 
 use std::convert::Infallible;

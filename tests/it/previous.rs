@@ -234,7 +234,7 @@ async fn the_successor_of_the_last_old_node_keeps_the_way_back_open() {
     cluster.lab.nodes.retain(|node| node.id != 3);
     // Without the waiting node, the leader would raise the level within two comparisons.
     let removed = Instant::now();
-    while removed.elapsed() < 3 * regent_node::compare::INTERVAL {
+    while removed.elapsed() < 3 * regent_node::cluster::compare::INTERVAL {
         writers.progress(50).await;
         assert!(cluster.connections.status(2).await.unwrap().feature_level < FEATURE_LEVEL);
     }

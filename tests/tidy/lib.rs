@@ -60,7 +60,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/driver", &["regent_core", "regent_rpc", "regent_fencer", "regent_engine"]),
     ("src/driver/valkey", &["tokio::"]),
     ("src/cli", &["openraft::", "sled::"]),
-    ("src/verbs", &["openraft::", "sled::"]),
     ("src/lab", &["openraft::", "sled::"]),
     ("tests/sim", &["tonic::", "sled::", "SystemTime", "HashMap", "HashSet"]),
 ];

@@ -36,7 +36,7 @@ fn only_tests_make_a_test_build() {
         [
             "jepsen/Cargo.toml",
             "src/engine/Cargo.toml",
-            "src/faults/Cargo.toml",
+            "src/support/faults/Cargo.toml",
             "tests/sim/Cargo.toml"
         ]
     );

@@ -37,7 +37,7 @@ const RETIRED: &[(&str, &str)] = &[
 const ALLOWED: [&str; 5] =
     ["kubernetes nodes", "kubernetes node", "node.js", "node exporter", "1. start the nodes"];
 
-const SCREENS: &str = "src/verbs/testdata/screens";
+const SCREENS: &str = "src/cli/testdata/screens";
 const PAGE_TESTS: &str = "tests/it/database/manual.rs";
 const MAX_GLOSSARY_ENTRIES: usize = 30;
 

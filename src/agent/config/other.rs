@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::config::{AgentConfig, AgentConfigError, HostConfig};
-use crate::pod_fencer::FencerMode;
+use crate::guard::container::FencerMode;
 
 pub(super) const ONE_ENGINE_HINT: &str =
     "keep only one of the tables [postgres], [driver] and [program]";

@@ -21,7 +21,7 @@ use regent_tasks::erased;
 use tokio::sync::Notify;
 
 use crate::config::other::NonPostgresConfig;
-use crate::runtime::AgentRuntime;
+use crate::runtime::runtime::AgentRuntime;
 use crate::start_error::StartError;
 
 pub(crate) async fn run_agent(
@@ -63,7 +63,14 @@ pub(crate) async fn run_agent(
         );
     }
     let (ticker, page, reports) = (frame.ticker.clone(), frame.page.clone(), frame.reports.clone());
-    let certificates = crate::certificates::watch(tls.clone(), None, None, ticker, page, reports);
+    let certificates = crate::postgres::monitor::certificates::watch(
+        tls.clone(),
+        None,
+        None,
+        ticker,
+        page,
+        reports,
+    );
     frame.tasks.spawn(erased(certificates));
     frame.run(server, known, tls, stop).await
 }

@@ -17,8 +17,8 @@ use regent_fencer::{
 
 use super::{EXIT_TIMEOUT, GuardError, kill_unresponsive_fencer};
 use crate::config::HostConfig;
-use crate::fencer_timeout::FencerRequestTracker;
-use crate::pod_fencer::FencerMode;
+use crate::guard::container::FencerMode;
+use crate::guard::fencer_timeout::FencerRequestTracker;
 
 /// How to find or launch a fencer.
 #[derive(Clone, Debug)]

@@ -4,7 +4,12 @@
 //! fencer stops answering, the agent kills it together with its PID namespace. See the process
 //! containment (E1) and agent takeover (E2) rules.
 
+pub(crate) mod container;
+pub(crate) mod fence_timing;
+pub(crate) mod fencer_timeout;
+pub(crate) mod hang_up;
 mod launch;
+pub(crate) mod stop_monitor;
 
 use std::sync::{Arc, mpsc as channel};
 use std::time::{Duration, Instant};
@@ -26,10 +31,11 @@ use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use self::launch::{FencerHandleOptions, fencer_options};
 use self::launch::{find_or_launch, is_outdated_fencer, warn_of_differences, watchdog_of};
-use crate::fence_timing::{FenceTimings, MeasuredBy};
-use crate::fencer_timeout::FencerRequestTracker;
-use crate::pod_fencer::{self, FencerMode, PidNamespace};
-use crate::stop_monitor::StopMonitor;
+use crate::guard::container;
+use crate::guard::container::{FencerMode, PidNamespace};
+use crate::guard::fence_timing::{FenceTimings, MeasuredBy};
+use crate::guard::fencer_timeout::FencerRequestTracker;
+use crate::guard::stop_monitor::StopMonitor;
 
 /// How long to wait for the fencer and the server to exit before reporting that their exit was not
 /// observed.
@@ -120,7 +126,7 @@ impl FencerHandle {
         let request_tracker = FencerRequestTracker::default();
         let mut fencer = match options.mode {
             FencerMode::Launch => find_or_launch(options, &request_tracker)?,
-            FencerMode::Container => pod_fencer::attach(options, &request_tracker)?,
+            FencerMode::Container => container::attach(options, &request_tracker)?,
         };
         fencer.set_timeout_extension(request_tracker.wait_policy());
         fencer.set_reply_timeout(options.fence_budget);

@@ -8,6 +8,7 @@ mod accept;
 mod check;
 mod metrics;
 mod patroni;
+pub(crate) mod roster;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 
 pub use self::patroni::EndpointSources;
-use crate::roster::Roster;
+use crate::http::roster::Roster;
 use crate::status::{PublishedStatus, StatusPage};
 
 type SharedPage = Arc<Mutex<StatusPage>>;

@@ -16,7 +16,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::declared::{self, DeclarationStatus};
+use crate::postgres::declared;
+use crate::postgres::declared::DeclarationStatus;
 
 /// Process names of other cluster managers, which would restart a server that Regent has stopped.
 const OTHER_MANAGERS: [&str; 4] = ["patroni", "repmgrd", "pg_autoctl", "stolon-keeper"];
@@ -95,7 +96,9 @@ pub async fn adopt(
     let postgres = Postgres::new(engine_options(config))?;
     let mut inventory = postgres.inspect_for_adoption(&options.choices).await?;
     let is_standby = inventory.is_standby;
-    inventory.obstacles.extend(crate::owner::check(&config.host()).err().map(|it| it.to_string()));
+    inventory
+        .obstacles
+        .extend(crate::state::owner::check(&config.host()).err().map(|it| it.to_string()));
     inventory.obstacles.extend(declaration_obstacle(
         config,
         declared::fetch_declaration(config, tls).await,
@@ -115,7 +118,7 @@ pub async fn adopt(
              agent and the fencer";
         inventory.obstacles.push(why.to_owned());
     }
-    if config.fencer == crate::pod_fencer::FencerMode::Container
+    if config.fencer == crate::guard::container::FencerMode::Container
         && config.postgres.data_dir.join("postmaster.pid").exists()
     {
         let why = "postmaster.pid may belong to a server in another container: shut that server \

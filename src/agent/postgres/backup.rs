@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::cutover::CutoverInput;
+use crate::postgres::cutover::CutoverInput;
 use crate::step_error::failed;
 
 /// Delay before a new primary first checks its backups, so that it can serve clients and prepare

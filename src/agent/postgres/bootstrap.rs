@@ -16,7 +16,8 @@ use regent_rpc::tls::Tls;
 use super::init::{InitError, InitOptions, role_passwords};
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::declared::{self, DeclarationStatus};
+use crate::postgres::declared;
+use crate::postgres::declared::DeclarationStatus;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -76,8 +77,8 @@ pub async fn init_if_new(
     tls: Arc<Tls>,
     InitOptions { app, admin }: InitOptions,
 ) -> Result<BootstrapOutcome, InitError> {
-    crate::volume::repair_modes(config);
-    crate::owner::check(&config.host())?;
+    crate::state::volume::repair_modes(config);
+    crate::state::owner::check(&config.host())?;
     let options = engine_options(config);
     let Some(_lock) = options.clear_for_init()? else {
         return Ok(BootstrapOutcome::Skipped("the data directory is not empty".to_owned()));

@@ -13,8 +13,8 @@ use regent_engine::postgres::{DeclaredCatalog, Postgres};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::cutover::CutoverInput;
 use crate::guard::FencerHandle;
+use crate::postgres::cutover::CutoverInput;
 use crate::report::TaskReport;
 use crate::status::StatusPage;
 use crate::ticker::Ticker;

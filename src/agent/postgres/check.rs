@@ -6,7 +6,7 @@ use regent_engine::{ConfigReview, DeclaredSettings, DiskError};
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::host_rules::HostRules;
+use crate::config::host_rules::HostRules;
 
 /// Checks all configuration that PostgreSQL will read, without changing the data.
 ///
@@ -15,9 +15,9 @@ use crate::host_rules::HostRules;
 pub async fn check(config: &AgentConfig) -> Result<ConfigReview, DiskError> {
     let postgres = Postgres::new(engine_options(config))?;
     let mut review = postgres.check_configuration().await?;
-    review.faults.extend(crate::owner::check(&config.host()).err().map(|it| it.to_string()));
+    review.faults.extend(crate::state::owner::check(&config.host()).err().map(|it| it.to_string()));
     if let (Some(id), Ok(Some(original))) =
-        (&config.volume_id, crate::volume::recorded_volume_id(&config.state_dir))
+        (&config.volume_id, crate::state::volume::recorded_volume_id(&config.state_dir))
         && *id != original
     {
         review.faults.push(format!(

@@ -33,7 +33,7 @@ pub enum InitError {
 /// # Errors
 /// [`InitError`]. Existing data is left unchanged.
 pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), InitError> {
-    crate::owner::check(&config.host())?;
+    crate::state::owner::check(&config.host())?;
     let postgres = Postgres::new(engine_options(config))?;
     postgres.init(&role_passwords(config, &postgres).await?).await?;
     if let Some((user, password, database)) = options.app {
@@ -54,7 +54,7 @@ pub async fn init_passfile(
     user: String,
     password: &str,
 ) -> Result<(), InitError> {
-    crate::owner::check(&config.host())?;
+    crate::state::owner::check(&config.host())?;
     let postgres = Postgres::new(engine_options(config))?;
     Ok(postgres
         .write_passfile(role_passwords(config, &postgres).await?, user, Secret::of(password))

@@ -21,10 +21,10 @@ use tokio::sync::mpsc;
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::declared;
 use crate::guard::{FencerHandle, GuardError, fencer_options};
 use crate::local::host_and_port;
-use crate::state_file::AgentStateFile;
+use crate::postgres::declared;
+use crate::state::file::AgentStateFile;
 
 /// Name of the marker file in `state_dir` that records that the first step is done.
 const MARKER_FILE: &str = "released";

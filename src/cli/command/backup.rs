@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use regent_core::state::ReplicatedState;
 use regent_core::state::snapshot::SnapshotError;
 use regent_core::state::version::AUDIT_BACKUP_LEVEL;
-use regent_node::backup::{AuditCoverage, BackupError, StateBackupWriter};
+use regent_node::offline::backup::{AuditCoverage, BackupError, StateBackupWriter};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_core::id::NodeId;
-use regent_node::recover::{RecoverError, RecoverOptions, RecoverReport, recover};
+use regent_node::offline::recover::{RecoverError, RecoverOptions, RecoverReport, recover};
 use serde_json::{Value, json};
 
 use super::restore::{load_coordinator_config, local_user, validate_hold_grants};

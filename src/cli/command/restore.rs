@@ -9,7 +9,7 @@ use std::time::Duration;
 use regent_core::authz::{AccessRole, Principal};
 use regent_core::limits::MAX_TTL_MS;
 use regent_node::config::{ConfigError, NodeConfig};
-use regent_node::restore::{
+use regent_node::offline::restore::{
     RestoreError, RestoreOptions, RestoreReport, RestoreScope, restore_from,
 };
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use regent_node::config::{LogFormat, NodeConfig};
-use regent_node::run::{RunError, load_tls};
+use regent_node::runtime::run::{RunError, load_tls};
 use regent_node::telemetry::{self, TelemetryConfig};
 use serde_json::json;
 
@@ -91,7 +91,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if let Ok(tls) = load_tls(&config) {
         super::config_checks::log_warnings(super::config_checks::check_coordinator(&config, &tls));
     }
-    let outcome = regent_node::run::run(config, async move {
+    let outcome = regent_node::runtime::run::run(config, async move {
         stop.recv().await;
         // A second signal exits immediately, relying on the Raft log to recover any work in
         // progress.

@@ -5,7 +5,7 @@
 //! runs.
 //!
 //! The System V segment is never removed while a process is attached, because it keeps a second
-//! postmaster out of the data directory. This file uses only `std`, because `tests/support`
+//! postmaster out of the data directory. This file uses only `std`, because `tests/support/fixtures`
 //! includes it.
 
 use std::fs;

@@ -102,7 +102,11 @@ impl ServiceRows {
         let mut inner = self.inner.lock();
         if inner.closed {
             let why = "this coordinator is stopping";
-            return Err(unavailable(rule::NOT_READY, why, crate::error_status::RETRY_AFTER));
+            return Err(unavailable(
+                rule::NOT_READY,
+                why,
+                crate::raft_log::error_status::RETRY_AFTER,
+            ));
         }
         let followers: usize = inner.rows.values().map(watch::Sender::receiver_count).sum();
         if followers >= MAX_SUBSCRIBERS {

@@ -44,7 +44,7 @@ use super::checks::{AgentQuery, SettingsChecks};
 use super::instruct::{build_instruction, has_same_content};
 use super::relay::{Relay, RelayHandle};
 use super::service_rows::{InstructionRows, ServiceRows};
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Maximum number of queued requests per agent. An agent has at most one fence acknowledgement, one
 /// sync set confirmation and one start pending, and may retry each.

@@ -21,10 +21,10 @@ use regent_rpc::pb::raft::{AuditGap, AuditRecordsRequest, AuditRecordsResponse};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use crate::cluster::leadership::Leadership;
+use crate::cluster::peers::PeerConnections;
 use crate::context::NodeContext;
 use crate::history::{RecordInventory, RecordRange, RecordSource, lost_on_removal};
-use crate::leadership::Leadership;
-use crate::peers::PeerConnections;
 
 /// Timeout for fetching records. It allows for a thousand records over a slow link.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,7 +7,8 @@ use regent_core::spec::SpecError;
 use regent_raft::api::RaftMember;
 
 use super::{ConfigError, NodeConfig, TimingProfile};
-use crate::announced::{self, MemberConfigMismatch};
+use crate::cluster::announced;
+use crate::cluster::announced::MemberConfigMismatch;
 use crate::http::server::refuse_plaintext;
 
 /// Maximum number of initial members. More voters would only slow down every write.

@@ -42,7 +42,7 @@ pub struct NodeConfig {
     pub listen: ListenConfig,
     /// Addresses that others connect to, if they differ from `listen`. Like `locality` and `label`,
     /// they are meant for a coordinator that joins or is restored, and must match its membership
-    /// entry (see [`crate::announced`]).
+    /// entry (see [`crate::cluster::announced`]).
     #[serde(default)]
     pub advertise: AdvertiseConfig,
     /// Region, zone and host of this coordinator.

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::server::{HttpHandshake, serve_with_limit};
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
-use crate::run::{RunError, listen};
+use crate::runtime::run::{RunError, listen};
 
 /// Maximum number of concurrent connections: enough for a kubelet, an operator and a few scrapers.
 const CONNECTIONS: usize = 32;

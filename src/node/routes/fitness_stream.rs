@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::fitness_table::FitnessRow;
 use crate::context::NodeContext;
-use crate::error_status;
+use crate::raft_log::error_status;
 
 /// Maximum number of rows per message, which is a few tens of KiB.
 const MAX_ROWS: usize = 512;

@@ -118,7 +118,11 @@ impl RouteHub {
         let mut inner = self.inner.lock();
         if inner.closed {
             let why = "this coordinator is stopping";
-            return Err(unavailable(rule::NOT_READY, why, crate::error_status::RETRY_AFTER));
+            return Err(unavailable(
+                rule::NOT_READY,
+                why,
+                crate::raft_log::error_status::RETRY_AFTER,
+            ));
         }
         if inner.subscriber_count >= MAX_ROUTE_SUBSCRIBERS {
             let text = format!(

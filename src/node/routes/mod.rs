@@ -12,6 +12,7 @@
 //! available.
 
 mod awaited;
+pub mod dns;
 pub mod encoded;
 pub mod fitness_stream;
 mod fitness_table;

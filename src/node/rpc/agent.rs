@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::agents::arrivals::AdmissionRank;
 use crate::agents::stream::{AgentPeer, AgentStreamContext, CommandProposer, serve};
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Time that a new stream may occupy a request slot before it sends its hello message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

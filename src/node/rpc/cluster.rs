@@ -24,8 +24,8 @@ use regent_rpc::pb::v1::{
 };
 use tonic::{Request, Response, Status};
 
+use crate::cluster::members::MEMBERSHIP_READINESS_KEY;
 use crate::context::NodeContext;
-use crate::members::MEMBERSHIP_READINESS_KEY;
 
 pub struct ClusterHandler(pub Arc<NodeContext>);
 

@@ -25,7 +25,7 @@ use super::forecasts::{check_shutdown, preview, select_services, simulate};
 use super::operation::{OperationHandler, parse_reason};
 use super::page::page;
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 type DrillResult<T> = Result<Response<T>, Status>;
 

@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 
 use super::guard::{MAX_DEADLINE, disk_rollback_status};
 use super::mux;
-use crate::admission::PeerStreamPermit;
+use crate::cluster::admission::PeerStreamPermit;
 use crate::context::NodeContext;
 use crate::telemetry::request::{RequestId, forwarded_span};
 

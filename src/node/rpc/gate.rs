@@ -27,7 +27,7 @@ use tower::{Layer, Service};
 use super::guard::RequiredPermission;
 use super::permissions::required_permission;
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Size of the flag and length prefix of a gRPC message.
 const MESSAGE_PREFIX_BYTES: usize = 5;

@@ -19,10 +19,10 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
-use crate::admission::PeerStreamPermit;
+use crate::cluster::admission::PeerStreamPermit;
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
 use crate::http::metrics::RefusalLabels;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Deadline of a request that specifies none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -268,7 +268,7 @@ impl NodeContext {
     ///
     /// # Errors
     /// UNAUTHENTICATED without an identity, PERMISSION_DENIED for a caller that is not a
-    /// coordinator, and FAILED_PRECONDITION for a coordinator that [`crate::admission`] refuses.
+    /// coordinator, and FAILED_PRECONDITION for a coordinator that [`crate::cluster::admission`] refuses.
     pub fn authorize_node(&self, request: &dyn RequestHead) -> Result<PeerStreamPermit, Status> {
         let principal = self.authorize(request, Permission::Internal, "raft")?;
         let node = principal

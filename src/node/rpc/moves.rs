@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status};
 
 use super::operation::{check_freeze, parse_reason};
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Maximum number of approval votes that one call proposes concurrently.
 const MAX_CONCURRENT_VOTES: usize = 64;

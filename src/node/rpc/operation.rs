@@ -36,7 +36,7 @@ use super::page::page;
 use super::records;
 use crate::agents::service_rows::InstructionRows;
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 pub struct OperationHandler(pub Arc<NodeContext>);
 

@@ -31,16 +31,16 @@ use tonic::{Request, Response, Status, Streaming};
 use super::forwarded;
 use super::guard::deadline;
 use super::peer_exit::PeerStreamGuard;
-use crate::admission::IncarnationMismatch;
 use crate::agents::checks;
 use crate::agents::observations::RelayedReport;
 use crate::agents::relay::MAX_BATCH_REPORTS;
-use crate::announced;
+use crate::cluster::admission::IncarnationMismatch;
+use crate::cluster::announced;
+use crate::cluster::start::{CoordinatorStart, disk_state_from_metadata};
 use crate::context::NodeContext;
-use crate::error_status;
+use crate::raft_log::error_status;
 use crate::routes::{fitness_stream, holds};
 use crate::sessions::RenewError;
-use crate::start::{CoordinatorStart, disk_state_from_metadata};
 
 /// Serves calls from other coordinators.
 pub struct PeerHandler(pub Arc<NodeContext>);

@@ -16,9 +16,9 @@ use tonic::{Request, Response, Status, Streaming};
 use super::guard::disk_rollback_status;
 use super::mux;
 use super::peer_exit::PeerStreamGuard;
-use crate::admission::PeerStreamPermit;
+use crate::cluster::admission::PeerStreamPermit;
 use crate::context::NodeContext;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Maximum size of an incoming snapshot. A million sessions and a full audit window are far
 /// smaller.

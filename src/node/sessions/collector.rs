@@ -27,8 +27,8 @@ use tokio::sync::Semaphore;
 use super::stream::{KeepAliveMailbox, KeepAliveStream, QueuedRenewalReply};
 use super::tick::{BatchTimer, RenewalUrgency, until_aligned_send};
 use super::{RenewError, RenewalSink, dedup_renewals, half_tick, superseded_outcome};
-use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::{KindLabel, Metrics};
+use crate::runtime::background_tasks::BackgroundTasks;
 
 /// Maximum number of concurrent batches. A commit takes a few ticks, so more batches mean that the
 /// leader is falling behind, and it is better to merge the waiting renewals.

@@ -16,8 +16,8 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::tick::{BatchTimer, RenewalUrgency};
 use super::{RenewError, dedup_renewals, superseded_outcome};
-use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
+use crate::runtime::background_tasks::BackgroundTasks;
 
 /// Maximum number of renewals waiting to be merged: ten full entries. Beyond that the Raft log is
 /// falling behind, and refusing a batch lets its sender merge it with newer renewals.

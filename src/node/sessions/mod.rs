@@ -14,8 +14,10 @@
 //! requires. A renewal that was queued for too long extends nothing, by the stale renewal rule
 //! (C5).
 
+pub mod clocks;
 pub mod collector;
 pub mod merger;
+pub mod renewals;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
-use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
+use crate::runtime::background_tasks::BackgroundTasks;
 
 /// A clock that stands where it is put.
 struct Hand(Mutex<u64>);

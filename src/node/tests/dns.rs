@@ -124,7 +124,8 @@ async fn a_port_for_dns_that_is_taken_stops_the_start_and_names_it() {
     // The killed node may still hold its own ports.
     let free = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = crate::config::NodeConfig { dns, ..config };
-    let began = crate::run::RunningCoordinator::start_on(config, free().await, free().await).await;
+    let began =
+        crate::runtime::run::RunningCoordinator::start_on(config, free().await, free().await).await;
     let told = began.err().expect("the port is taken").to_string();
     assert!(told.contains(&listen) && told.contains("DNS"), "{told}");
 }

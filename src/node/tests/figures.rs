@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use super::rig::{PATIENCE, Rig};
 use crate::http::metric_table;
-use crate::run::RunningCoordinator;
+use crate::runtime::run::RunningCoordinator;
 
 /// Families that stay at zero while nothing is wrong, or that are zero at most moments; each with
 /// what moves it. A family on this list needs another test that shows that it moves.

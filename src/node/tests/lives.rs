@@ -11,11 +11,11 @@ use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
 
 use super::rig::{PATIENCE, Rig, eventually, reserved_address};
+use crate::cluster::join::HelloVerdict;
 use crate::config::NodeConfig;
-use crate::recover::{RecoverError, RecoverOptions, recover};
-use crate::restore::{RestoreError, RestoreOptions, restore};
-use crate::run::RunningCoordinator;
-use crate::startup_admission::HelloVerdict;
+use crate::offline::recover::{RecoverError, RecoverOptions, recover};
+use crate::offline::restore::{RestoreError, RestoreOptions, restore};
+use crate::runtime::run::RunningCoordinator;
 
 /// What the operator says of the ttls in use.
 const HOLD: Duration = Duration::from_secs(2);

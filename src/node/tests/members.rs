@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use super::audit::overfill_the_window;
 use super::rig::{PATIENCE, Rig, eventually, reserved_address, start_again};
+use crate::cluster::join::HELLO_TIMEOUT;
+use crate::cluster::members::MAX_ADDITIONS;
 use crate::config::NodeConfig;
-use crate::members::MAX_ADDITIONS;
-use crate::run::RunningCoordinator;
-use crate::startup_admission::HELLO_TIMEOUT;
+use crate::runtime::run::RunningCoordinator;
 
 /// Adds a node to the cluster of node 1 and gives it a vote.
 async fn join(rig: &Rig) -> (NodeId, RunningCoordinator) {
@@ -130,7 +130,7 @@ async fn a_leader_that_was_deposed_forgets_the_additions_it_promised() {
     // However short it was: a promise of another term is none.
     admin.transfer_leader(Some(NodeId(old))).await.unwrap();
     assert_eq!(rig.leader().await, old);
-    let member = crate::members::PendingAdditions::default();
+    let member = crate::cluster::members::PendingAdditions::default();
     member.register(id, Default::default(), 7);
     assert_eq!(member.due(7).len(), 1);
     assert!(member.due(9).is_empty() && member.waiting().is_empty());

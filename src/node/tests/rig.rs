@@ -17,7 +17,7 @@ use crate::config::{
     InitialMember, LimitsConfig, ListenConfig, LocalityConfig, LogConfig, NodeConfig, Otlp,
     TimingProfile,
 };
-use crate::run::{RunError, RunningCoordinator};
+use crate::runtime::run::{RunError, RunningCoordinator};
 use crate::testing::TempDir;
 
 /// Anything that has not happened by then never will.

@@ -32,8 +32,8 @@ use super::mailbox::{MailboxBounds, WatchEndReason, Watcher};
 use super::stream::WatchStream;
 use super::{LeaseLiveness, WatchFilter, WatchTopic};
 use crate::aligned_sleep;
-use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::{KindLabel, Metrics};
+use crate::runtime::background_tasks::BackgroundTasks;
 
 /// Limits and intervals of the watch hub.
 #[derive(Clone, Copy, Debug)]

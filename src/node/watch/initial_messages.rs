@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::change::WatchEvent;
 use super::join::InitialEncoding;
-use crate::error_status::RETRY_AFTER;
+use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Limits the total number of unread snapshot rows across all watchers of this coordinator.
 #[derive(Debug)]

@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn the_field_gives_each_key_the_value_that_a_declaration_gives_it() {
-        let file = include_str!("../../verbs/testdata/policy/every-key.toml");
+        let file = include_str!("../../cli/testdata/policy/every-key.toml");
         let given: Value = toml::from_str(file).expect("TOML");
         let policy = read(&given).expect("good");
         assert!(policy.read_weights.0.is_empty(), "the resource has no weights");

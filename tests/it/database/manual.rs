@@ -1,5 +1,5 @@
 //! Tests that the commands in the manual work and print the output that the manual shows.
-//! `tests/manual/run_page.py` runs the marked steps of one page, and each test here supplies the
+//! `tests/system/manual/run_page.py` runs the marked steps of one page, and each test here supplies the
 //! programs that its page needs.
 
 use std::path::Path;
@@ -17,7 +17,7 @@ async fn run_with(page: &str, postgres: Option<&str>) {
     // The virtual environment has Django, which the guide to two sites uses.
     let path =
         format!("{binaries}:{ROOT}/target/tools/venv/bin:{}", std::env::var("PATH").unwrap());
-    let mut runner = Command::new(format!("{ROOT}/tests/manual/run_page.py"));
+    let mut runner = Command::new(format!("{ROOT}/tests/system/manual/run_page.py"));
     runner.arg(page).current_dir(ROOT).env("PATH", path);
     runner.envs(postgres.map(|directory| ("REGENT_POSTGRES_BIN", directory)));
     assert!(runner.status().unwrap().success(), "{page} does not work as it is written");

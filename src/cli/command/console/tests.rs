@@ -1,5 +1,5 @@
 //! Tests the web console's access control over real HTTP, and its other parts that need no cluster.
-//! The page itself is tested in `tests/console`.
+//! The page itself is tested in `tests/system/console`.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;

@@ -6,10 +6,10 @@ mod add;
 mod check;
 mod hand_over;
 
+pub use crate::command::pairs::{declared, find, show};
+use crate::command::pairs::{get, list, open, unknown};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
-pub use regent_verbs::command::pairs::{declared, find, show};
-use regent_verbs::command::pairs::{get, list, open, unknown};
 
 use super::election::ReadOptions;
 use crate::context::CommandContext;

@@ -65,12 +65,12 @@ pub(super) fn grant(
             case.former_primary().zip(row.from.as_ref()).and_then(|(it, from)| it.disk_of(from));
         known.map_or(OldPrimaryDisk::Unknown, OldPrimaryDisk::Known)
     });
-    let annex = tx.tables().extras().get(name).cloned().unwrap_or_default();
+    let extras_row = tx.tables().extras().get(name).cloned().unwrap_or_default();
     let is_chosen = approval.is_some()
         || leaves_out(Mutant::LiftIsChosen)
         || failover && !row.is_automatic()
-        || annex.approved_region_of(key.1).is_some()
-        || annex.staged.as_ref().is_some_and(|it| it.operation == key.1);
+        || extras_row.approved_region_of(key.1).is_some()
+        || extras_row.staged.as_ref().is_some_and(|it| it.operation == key.1);
     if is_cross_region && is_chosen && service.spec.policy.placement.hard_rpo_ms().is_some() {
         extras::suspend_hard_rpo(tx, name);
     }
@@ -84,11 +84,11 @@ pub(super) fn grant(
     }
     let outcome = reason!(granted, candidate, epoch, out = fencing, complete = completeness);
     let mut fenced_standbys = usable_standbys(&service.spec, &role, &candidate);
-    fenced_standbys.retain(|one| !annex.is_stopped_by_drill(&service.spec, &role, one));
+    fenced_standbys.retain(|one| !extras_row.is_stopped_by_drill(&service.spec, &role, one));
     match outstanding {
-        Some((owed, sets)) => {
+        Some((risks, sets)) => {
             role.uncovered_sets = sets;
-            tx.set_outstanding(name, Some(owed));
+            tx.set_outstanding(name, Some(risks));
         }
         None => drop_excused_sets(&mut role, completeness),
     }

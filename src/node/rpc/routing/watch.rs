@@ -126,7 +126,7 @@ impl RouteWatchStream {
             }
             Poll::Ready(None) => {
                 let (why, after) =
-                    ("this coordinator is stopping", crate::error_status::RETRY_AFTER);
+                    ("this coordinator is stopping", crate::raft_log::error_status::RETRY_AFTER);
                 return Poll::Ready(Err(status::unavailable(status::rule::NOT_READY, why, after)));
             }
             Poll::Pending => {}

@@ -29,8 +29,8 @@ use regent_rpc::pb::v1::observe_response::Event;
 use tonic::Status;
 
 use super::{LeaseLiveness, WatchHub, WatchHubConfig};
-use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
+use crate::runtime::background_tasks::BackgroundTasks;
 
 pub const INCARNATION: Incarnation = Incarnation { counter: 1, id: 77 };
 

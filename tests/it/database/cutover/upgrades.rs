@@ -22,7 +22,7 @@ const TRACES: &str =
 const LONG: Duration = Duration::from_secs(90);
 
 /// A lab, and the version that it can be upgraded to. Debian 12's pgBackRest knows no later version, so
-/// `tests/hosts/database` has the upgrade with an archive.
+/// `tests/system/hosts/database` has the upgrade with an archive.
 pub(super) async fn up(what: &str, mode: ReplicationMode) -> Option<(Site, String)> {
     let to = std::env::var("REGENT_UPGRADE_TO").unwrap_or_else(|_| "18".to_owned());
     let more = format!("[postgres]\nother_bin_dirs = [{:?}]\n", programs(&to)?);
