@@ -70,4 +70,4 @@ export const starter = (by) => (by === "node/cluster" ? "Regent (automatic)" : b
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 
 /** @template T @param {T[]} all @param {(one: T) => string} key @returns {[string, T[]][]} */
-export const grouped = (all, key) => [...new Set(all.map(key))].map((name) => [name, all.filter((it) => key(it) === name)]);
+export const grouped = (all, key) => [...Map.groupBy(all, key)];
