@@ -142,7 +142,8 @@ mod tests {
             let (ms, name) =
                 (1_600_000_000_000 + dice.below(500_000_000_000) as u64, dice.pick(&ZONES));
             let zone = time_zone(name).expect("a zone");
-            let at = Timestamp::from_millisecond(ms as i64).expect("in range").to_zoned(zone);
+            let at =
+                Timestamp::from_millisecond(ms as i64).expect("in range").to_zoned_datetime(zone);
             for form in ["%FT%T%.3f%:z", "%F %T%.3f %z", "%F %T%.3f %Z", "%F %-H:%M:%S%.3f %z"] {
                 let text = at.strftime(form).to_string();
                 assert_eq!(parse(&text, Some(name), 0), Ok(ms), "{text} in {name}");

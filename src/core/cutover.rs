@@ -275,14 +275,14 @@ pub struct CutoverReport {
 impl CutoverOrder {
     /// Serializes the instruction for sending to an agent.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("an order has no type postcard refuses")
+        postcard::to_vec(self).expect("an order has no type postcard refuses")
     }
 
     /// Parses the output of `encode`.
     ///
     /// # Errors
     /// Fails if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         postcard::from_bytes(bytes)
     }
 
@@ -311,14 +311,14 @@ impl CutoverReport {
 
     /// Serializes the report for sending to a coordinator.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a report has no type postcard refuses")
+        postcard::to_vec(self).expect("a report has no type postcard refuses")
     }
 
     /// Parses the output of `encode`.
     ///
     /// # Errors
     /// Fails if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         postcard::from_bytes(bytes)
     }
 }

@@ -57,3 +57,7 @@ pub mod state;
 pub mod time;
 pub mod timing;
 pub mod verify;
+
+/// The error for bytes that are not the postcard encoding of the expected type.
+pub type PostcardError =
+    postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;

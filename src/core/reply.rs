@@ -482,7 +482,7 @@ impl Reply {
     /// cannot carry reason codes, so a rejection is appended again with numbered fields, which
     /// older releases ignore.
     pub fn to_forwarded(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_stdvec(self).expect("a reply has no type postcard refuses");
+        let mut bytes = postcard::to_vec(self).expect("a reply has no type postcard refuses");
         if matches!(self, Self::Rejected(_)) {
             cbor_codec::append(&mut bytes, self);
         }
@@ -493,7 +493,7 @@ impl Reply {
     ///
     /// # Errors
     /// Fails if the positional encoding cannot be read.
-    pub fn from_forwarded(bytes: &[u8]) -> postcard::Result<Self> {
+    pub fn from_forwarded(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         let (plain, rest) = postcard::take_from_bytes(bytes)?;
         let coded = (!rest.is_empty()).then(|| cbor_codec::decode(rest).ok()).flatten();
         Ok(coded.map_or(plain, |(coded, _)| coded))

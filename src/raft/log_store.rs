@@ -37,8 +37,9 @@ const BATCH_BYTES: u64 = 1024 * 1024;
 const ENTRY_OVERHEAD: u64 = 64;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
-    let bytes = postcard::to_extend(value, vec![FORMAT_VERSION]);
-    Bytes::from(bytes.expect("log records have no type postcard refuses"))
+    let mut bytes = vec![FORMAT_VERSION];
+    postcard::to_extend(value, &mut bytes).expect("log records have no type postcard refuses");
+    Bytes::from(bytes)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> {

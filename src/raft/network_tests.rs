@@ -4,7 +4,6 @@
 
 use openraft::EntryPayload;
 use openraft::alias::LogIdOf;
-use openraft::entry::RaftEntry as _;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::vote::RaftLeaderId as _;
 

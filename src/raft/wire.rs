@@ -85,8 +85,9 @@ impl From<AppendResult<Types>> for AppendEntriesResponse {
 
 /// Encodes a message, prefixed with the version byte.
 pub(crate) fn encode<T: Serialize>(body: &T) -> Bytes {
-    let bytes = postcard::to_extend(body, vec![WIRE_VERSION]);
-    Bytes::from(bytes.expect("Raft messages have no type postcard refuses"))
+    let mut bytes = vec![WIRE_VERSION];
+    postcard::to_extend(body, &mut bytes).expect("Raft messages have no type postcard refuses");
+    Bytes::from(bytes)
 }
 
 /// Checks the version byte and decodes a message.

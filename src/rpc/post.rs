@@ -3,11 +3,9 @@
 
 use std::io::Read as _;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
-use tokio_rustls::rustls::crypto::ring;
 use ureq::ProxyProtocol;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
@@ -93,7 +91,7 @@ impl HttpPost {
         let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
+            .unversioned_rustls_crypto_provider(crate::tls::crypto_provider());
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
         let proxy = crate::proxy::for_url(&self.url, |name| std::env::var(name).ok());
         // The error omits the variable's value, because it may contain a password.

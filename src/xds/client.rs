@@ -166,7 +166,7 @@ type Fields = HashMap<String, Value>;
 
 fn fields<'a>(path: &str, value: &'a Value) -> Result<&'a Fields, InvalidClientField> {
     match &value.kind {
-        Some(Is::StructValue(Struct { fields })) => Ok(fields),
+        Some(Is::StructValue(Struct { fields, .. })) => Ok(fields),
         _ => Err(invalid_field(path, "it must be a map")),
     }
 }

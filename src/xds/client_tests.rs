@@ -4,22 +4,25 @@ use super::*;
 use envoy_types::pb::envoy::config::core::v3::Locality as Place;
 
 fn text(text: &str) -> Value {
-    Value { kind: Some(Is::StringValue(text.into())) }
+    message!(Value { kind: Some(Is::StringValue(text.into())) })
 }
 
 fn map(fields: &[(&str, Value)]) -> Value {
     let fields = fields.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
-    Value { kind: Some(Is::StructValue(Struct { fields })) }
+    message!(Value { kind: Some(Is::StructValue(message!(Struct { fields }))) })
 }
 
 fn envoy(regent: Value) -> Node {
-    Node {
+    message!(Node {
         id: "web-17".into(),
         user_agent_name: "envoy".into(),
-        locality: Some(Place { region: "eu".into(), zone: "a".into(), sub_zone: "h".into() }),
-        metadata: Some(Struct { fields: [("regent".to_owned(), regent)].into() }),
-        ..Node::default()
-    }
+        locality: Some(message!(Place {
+            region: "eu".into(),
+            zone: "a".into(),
+            sub_zone: "h".into()
+        })),
+        metadata: Some(message!(Struct { fields: [("regent".to_owned(), regent)].into() }))
+    })
 }
 
 #[test]
@@ -55,13 +58,13 @@ fn whoever_is_no_envoy_is_taken_for_grpc_and_its_metadata_is_not_read() {
 
 #[test]
 fn what_a_client_calls_itself_commands_no_terminal() {
-    let node = Node { id: "a\u{1b}[2Jb\n".into(), ..Node::default() };
+    let node = message!(Node { id: "a\u{1b}[2Jb\n".into() });
     assert_eq!(XdsClient::of(&node).map(|client| client.id).as_deref(), Ok("a [2Jb "));
 }
 
 #[test]
 fn an_envoy_that_wants_nothing_is_fine() {
-    let without = Node { metadata: None, ..envoy(text("")) };
+    let without = message!(Node { metadata: None, ..envoy(text("")) });
     for node in [without, envoy(map(&[])), envoy(map(&[("services", map(&[]))]))] {
         assert_eq!(XdsClient::of(&node).map(|client| client.listen_addresses.len()), Ok(0));
     }

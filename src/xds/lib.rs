@@ -17,6 +17,9 @@
 //!
 //! [`Source`]: serve::Source
 
+#[macro_use]
+mod message;
+
 pub mod bootstrap;
 pub mod client;
 pub mod names;

@@ -91,12 +91,11 @@ fn named<T>(message: T) -> Request<T> {
 }
 
 fn ask(names: &[&str], nonce: &str) -> ads::DiscoveryRequest {
-    ads::DiscoveryRequest {
+    message!(ads::DiscoveryRequest {
         type_url: EDS.type_url().into(),
         resource_names: names.iter().map(|name| (*name).to_owned()).collect(),
-        response_nonce: nonce.into(),
-        ..Default::default()
-    }
+        response_nonce: nonce.into()
+    })
 }
 
 /// A stream in the state-of-the-world form: where to ask, and what comes.
@@ -146,11 +145,10 @@ async fn the_incremental_form_is_served_too() {
     let (asks, asked) = mpsc::channel(8);
     let call = peer.delta_aggregated_resources(named(ReceiverStream::new(asked)));
     let mut answers = call.await.expect("it is let in").into_inner();
-    let request = ads::DeltaDiscoveryRequest {
+    let request = message!(ads::DeltaDiscoveryRequest {
         type_url: EDS.type_url().into(),
-        resource_names_subscribe: vec!["s.write".into()],
-        ..Default::default()
-    };
+        resource_names_subscribe: vec!["s.write".into()]
+    });
     asks.send(request).await.expect("the stream is open");
     let first = next(&mut answers).await.expect("an answer").expect("one");
     assert_eq!(first.removed_resources, ["s.write"]);
@@ -168,7 +166,10 @@ async fn what_is_wrong_with_a_request_ends_its_stream_with_a_clear_status() {
     let many: Vec<_> = many.iter().map(String::as_str).collect();
     let huge = "x".repeat(MAX_REQUEST_BYTES);
     let cases = [
-        (ads::DiscoveryRequest { node: Some(node), ..ask(&[], "") }, Code::InvalidArgument),
+        (
+            message!(ads::DiscoveryRequest { node: Some(node), ..ask(&[], "") }),
+            Code::InvalidArgument,
+        ),
         (ask(&many, ""), Code::ResourceExhausted),
         (ask(&["forbidden.write"], ""), Code::PermissionDenied),
         (ask(&[&"x".repeat(2_000)], ""), Code::InvalidArgument),
@@ -203,8 +204,8 @@ async fn a_service_is_followed_as_long_as_somebody_wants_it() {
     here.tell("s", "a", 7);
     here.tell("t", "b", 7);
     let (asks, mut answers) = open(&mut peer).await;
-    let node = Some(Node { id: "web-17".into(), ..Node::default() });
-    let request = ads::DiscoveryRequest { node, ..ask(&["s.write", "t.write"], "") };
+    let node = Some(message!(Node { id: "web-17".into() }));
+    let request = message!(ads::DiscoveryRequest { node, ..ask(&["s.write", "t.write"], "") });
     asks.send(request).await.expect("the stream is open");
     let first = next(&mut answers).await.expect("an answer").expect("one");
     assert_eq!((here.followers("s"), here.followers("t")), (1, 1));

@@ -69,19 +69,20 @@ pub fn envoy_node(names: &[&str]) -> Node {
     for (name, address) in envoy(names).listen_addresses {
         let service = services.entry(name.service.to_string()).or_insert_with(|| map([]));
         if let Some(Is::StructValue(sides)) = &mut service.kind {
-            let address = Value { kind: Some(Is::StringValue(address.to_string())) };
+            let address = message!(Value { kind: Some(Is::StringValue(address.to_string())) });
             sides.fields.insert(name.side.as_str().into(), address);
         }
     }
     let services = map(services);
     let regent = map([("services".to_owned(), services)]);
-    Node {
+    message!(Node {
         user_agent_name: "envoy".into(),
-        metadata: Some(Struct { fields: [("regent".to_owned(), regent)].into() }),
-        ..Node::default()
-    }
+        metadata: Some(message!(Struct { fields: [("regent".to_owned(), regent)].into() }))
+    })
 }
 
 fn map(fields: impl IntoIterator<Item = (String, Value)>) -> Value {
-    Value { kind: Some(Is::StructValue(Struct { fields: fields.into_iter().collect() })) }
+    message!(Value {
+        kind: Some(Is::StructValue(message!(Struct { fields: fields.into_iter().collect() })))
+    })
 }

@@ -45,7 +45,7 @@ impl Home {
         T: Debug + Serialize + DeserializeOwned,
     {
         let home = self.0.to_str().expect("plain text");
-        let encode = |value: &T| postcard::to_stdvec(value).expect("plain data");
+        let encode = |value: &T| postcard::to_vec(value).expect("plain data");
         let decode = |bytes: &[u8]| postcard::from_bytes(bytes).map_err(|why| why.to_string());
         let format = Format::<T>::new(home, "row", &encode, &decode);
         let check = || format.check_samples(sample::all(), release.map(str::to_owned));

@@ -31,7 +31,6 @@ use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use self::launch::{FencerHandleOptions, fencer_options};
 use self::launch::{find_or_launch, is_outdated_fencer, warn_of_differences, watchdog_of};
-use crate::guard::container;
 use crate::guard::container::{FencerMode, PidNamespace};
 use crate::guard::fence_timing::{FenceTimings, MeasuredBy};
 use crate::guard::fencer_timeout::FencerRequestTracker;

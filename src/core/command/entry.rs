@@ -95,14 +95,14 @@ impl CommandEntry {
 
     /// Serializes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("an entry has no type postcard refuses")
+        postcard::to_vec(self).expect("an entry has no type postcard refuses")
     }
 
     /// Parses the output of `encode`.
     ///
     /// # Errors
     /// Fails if the bytes are malformed. The caller decides how to handle an unreadable entry.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         postcard::from_bytes(bytes)
     }
 
@@ -110,13 +110,13 @@ impl CommandEntry {
     ///
     /// # Errors
     /// Fails if the body is malformed.
-    pub fn command(&self) -> Result<StateCommand, postcard::Error> {
+    pub fn command(&self) -> Result<StateCommand, crate::PostcardError> {
         if !cbor_codec::is_used_at(self.version.into()) {
             return legacy::command::decode(&self.body);
         }
         match cbor_codec::decode(&self.body) {
             Ok((command, 0)) => Ok(command),
-            _ => Err(postcard::Error::DeserializeBadEncoding),
+            _ => Err(serde::de::Error::custom("the command is not valid CBOR")),
         }
     }
 }

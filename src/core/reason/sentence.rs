@@ -109,12 +109,16 @@ fn write_value(to: &mut String, catalog: &TemplateCatalog, value: &Value, style:
         };
     }
     match value {
-        Value::Number(number) => drop(match style.split_once('/') {
-            Some((one, many)) => write!(to, "{number} {}", if *number == 1 { one } else { many }),
-            None => write!(to, "{number}"),
-        }),
+        Value::Number(number) => {
+            _ = match style.split_once('/') {
+                Some((one, many)) => {
+                    write!(to, "{number} {}", if *number == 1 { one } else { many })
+                }
+                None => write!(to, "{number}"),
+            };
+        }
         Value::Reason(reason) if style == "?" => {
-            drop(write!(to, "{:?}", render_with_catalog(catalog, reason)))
+            _ = write!(to, "{:?}", render_with_catalog(catalog, reason));
         }
         Value::Reason(reason) => write_reason(to, catalog, reason),
         Value::List(values) => {

@@ -62,7 +62,7 @@ fn a_reworded_reason_keeps_its_stored_bytes_and_its_recorded_sentence() {
     assert_eq!(reason.to_string(), "an operator must repair it");
     assert_eq!(reason.recorded(), "people have to mend it");
     assert_eq!(cbor_codec::encode(&reason), b"\xa1\x6eneeds_operator\xa0");
-    assert_eq!(postcard::to_stdvec(&reason).unwrap(), b"\x16people have to mend it");
+    assert_eq!(postcard::to_vec(&reason).unwrap(), b"\x16people have to mend it");
 }
 
 #[test]
@@ -117,7 +117,7 @@ proptest! {
 #[test]
 fn a_forwarded_rejection_keeps_its_codes_and_an_older_node_reads_its_sentence() {
     let reply = Reply::Rejected(Rejection::Poisoned { why: refusal() });
-    let (bytes, of_older_leader) = (reply.to_forwarded(), postcard::to_stdvec(&reply).unwrap());
+    let (bytes, of_older_leader) = (reply.to_forwarded(), postcard::to_vec(&reply).unwrap());
     let read = Reply::from_forwarded(&bytes).unwrap();
     assert_eq!(cbor_codec::encode(&read), cbor_codec::encode(&reply));
     assert_eq!(postcard::from_bytes::<Reply>(&bytes).unwrap(), reply);

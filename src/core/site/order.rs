@@ -124,14 +124,14 @@ impl SiteOrder {
 
     /// Serializes the instruction for sending to an agent.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("an order has no type postcard refuses")
+        postcard::to_vec(self).expect("an order has no type postcard refuses")
     }
 
     /// Parses the output of `encode`.
     ///
     /// # Errors
     /// Fails if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         postcard::from_bytes(bytes)
     }
 }

@@ -174,14 +174,14 @@ pub struct LostTransactionExport {
 impl SiteReport {
     /// Serializes the report for sending to a coordinator.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a report has no type postcard refuses")
+        postcard::to_vec(self).expect("a report has no type postcard refuses")
     }
 
     /// Parses the output of `encode`.
     ///
     /// # Errors
     /// Fails if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         postcard::from_bytes(bytes)
     }
 }

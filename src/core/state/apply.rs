@@ -300,10 +300,7 @@ const WRONG_SCOPE: Reason = reason!(wrong_scope);
 /// Decodes a value from `bytes`. Returns `None` if the bytes are malformed, incomplete, or followed
 /// by trailing bytes.
 fn decode_exact<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Option<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Some(value),
-        _ => None,
-    }
+    postcard::from_bytes_exact(bytes).ok()
 }
 
 fn reject_without_applying(revision: Revision, refused: Rejection) -> AppliedEntry {

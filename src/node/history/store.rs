@@ -325,7 +325,7 @@ impl AuditStore {
 
 /// Encodes a record in the format of the store and of backups.
 pub(crate) fn encode_record(record: &AuditRecord) -> Vec<u8> {
-    let mut bytes = postcard::to_stdvec(record).expect("a record has only plain fields");
+    let mut bytes = postcard::to_vec(record).expect("a record has only plain fields");
     bytes.extend(record.encode_reason_codes());
     bytes
 }

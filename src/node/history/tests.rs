@@ -182,7 +182,7 @@ async fn a_changed_record_is_noticed_and_fetched_again() {
         let tree = db.open_tree("records").unwrap();
         let mut forged = (*records[20]).clone();
         forged.who = "operator/eve".into();
-        let bytes = postcard::to_stdvec(&forged).unwrap();
+        let bytes = postcard::to_vec(&forged).unwrap();
         tree.insert(21_u64.to_be_bytes(), bytes).unwrap();
         tree.insert(31_u64.to_be_bytes(), b"no record").unwrap();
         db.flush().unwrap();

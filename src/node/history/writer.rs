@@ -134,7 +134,7 @@ impl HistoryState {
         // A peer may have sent records that counted as deleted.
         let retain_from = self.retention_start();
         let settled = |kept_from: u64| Some(ranges.run_before(kept_from).max(retain_from));
-        let _ = self.kept_from.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settled);
+        let _ = self.kept_from.try_update(Ordering::Relaxed, Ordering::Relaxed, settled);
         drop(ranges);
         // The number is stored first, so that a crash leaves no deleted record that counts as lost.
         store.set_kept_from(self.kept_from())?;

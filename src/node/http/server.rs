@@ -354,7 +354,7 @@ mod tests {
             stream: TcpStream,
             _: SocketAddr,
         ) -> BoxFuture<'static, io::Result<TcpStream>> {
-            let left = self.0.fetch_update(
+            let left = self.0.try_update(
                 std::sync::atomic::Ordering::SeqCst,
                 std::sync::atomic::Ordering::SeqCst,
                 |left| left.checked_sub(1),

@@ -175,7 +175,7 @@ impl PeerService for PeerHandler {
         }
         match self.0.renewal_merger.submit(batch, left).await {
             Ok(outcomes) => {
-                let outcomes = postcard::to_stdvec(&outcomes).expect("outcomes are plain numbers");
+                let outcomes = postcard::to_vec(&outcomes).expect("outcomes are plain numbers");
                 let revision = self.0.state.read().revision().0;
                 Ok(Response::new(RenewResponse { outcomes: outcomes.into(), revision }))
             }

@@ -73,7 +73,7 @@ pub struct RenewalForwarder {
 fn encode_list(list: &[impl serde::Serialize]) -> Vec<u8> {
     match list.is_empty() {
         true => Vec::new(),
-        false => postcard::to_stdvec(list).expect("reports are numbers and names"),
+        false => postcard::to_vec(list).expect("reports are numbers and names"),
     }
 }
 
@@ -97,7 +97,7 @@ impl RenewalSink for RenewalForwarder {
         let count = renewals.len();
         let promises = encode_list(&RenewalWithReport::promises(&renewals));
         let (renewals, reports) = RenewalWithReport::split(&renewals);
-        let bytes = postcard::to_stdvec(&renewals).expect("renewals are plain numbers");
+        let bytes = postcard::to_vec(&renewals).expect("renewals are plain numbers");
         let request = RenewRequest {
             renewals: bytes.into(),
             reports: encode_list(&reports).into(),

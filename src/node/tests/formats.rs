@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 fn body<T: Debug + Serialize + DeserializeOwned>(name: &str) {
-    let encode = |value: &T| postcard::to_stdvec(value).unwrap();
+    let encode = |value: &T| postcard::to_vec(value).unwrap();
     let decode = |bytes: &[u8]| postcard::from_bytes(bytes).map_err(|why| why.to_string());
     Format::<T>::new(env!("CARGO_MANIFEST_DIR"), name, &encode, &decode).check();
 }

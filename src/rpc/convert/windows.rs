@@ -189,7 +189,12 @@ mod tests {
             ["", "Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Pacific/Kiritimati"]
         {
             let local = |day: jiff::civil::Date, hour| {
-                wall(day.at(hour, 15, 0, 0).to_zoned(time_zone(name).unwrap()).unwrap().timestamp())
+                wall(
+                    day.at(hour, 15, 0, 0)
+                        .to_zoned_datetime(time_zone(name).unwrap())
+                        .unwrap()
+                        .timestamp(),
+                )
             };
             let weekly = v1::Weekly {
                 days: vec!["Sat".into()],

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use tokio_rustls::rustls::client::{
     ClientConfig, Resumption, verify_server_cert_signed_by_trust_anchor,
 };
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{
     NoServerSessionStorage, ParsedCertificate, ServerConfig, WebPkiClientVerifier,
@@ -120,7 +120,7 @@ impl TlsMaterial {
             None => DenyList::default(),
         };
 
-        let provider = Arc::new(ring::default_provider());
+        let provider = crate::tls::crypto_provider();
         let rules = Arc::new(PeerRules {
             roots: Arc::clone(&roots),
             algorithms: provider.signature_verification_algorithms,

@@ -34,6 +34,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use regent_core::authz::Principal;
 use tokio::task::JoinHandle;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
 pub use accept::{AcceptLimits, TlsStats, max_pending_handshakes};
 pub use connection::Connection;
@@ -53,6 +54,15 @@ use registry::TlsConnectionRegistry;
 /// How often [`Tls::watch_files`] checks the files. A revoked identity must lose its connections
 /// within a minute, and this interval allows for a few failed checks.
 pub const WATCH_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Returns the cryptography for TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc would add a large C library to the build"
+)]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
 
 /// Paths of the TLS files. All are in PEM format, except for `revoked`.
 #[derive(Clone, Debug)]

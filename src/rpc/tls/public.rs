@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -29,7 +28,7 @@ pub struct PublicTls {
 pub fn client_trusting(bundle: &str) -> Option<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle.as_bytes()).flatten());
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = ClientConfig::builder_with_provider(crate::tls::crypto_provider());
     let config = config.with_safe_default_protocol_versions().ok()?;
     Some(config.with_root_certificates(roots).with_no_client_auth())
 }
@@ -37,7 +36,7 @@ pub fn client_trusting(bundle: &str) -> Option<ClientConfig> {
 fn configure(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     let (chain, secret) = (chain(cert)?, private_key(key, &read(key)?)?);
     // Allow TLS 1.2, which load balancers and monitors on older distributions still use.
-    ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ServerConfig::builder_with_provider(crate::tls::crypto_provider())
         .with_safe_default_protocol_versions()
         .and_then(|it| it.with_no_client_auth().with_single_cert(chain, secret))
         .map(Arc::new)

@@ -156,13 +156,13 @@ async fn raw_client(
 ) -> tokio_rustls::client::TlsStream<TcpStream> {
     use rustls_pki_types::pem::PemObject;
     use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-    use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring, version::TLS13};
+    use tokio_rustls::rustls::{ClientConfig, RootCertStore, version::TLS13};
     let mut roots = RootCertStore::empty();
     for ca in CertificateDer::pem_file_iter(&files.ca).unwrap() {
         roots.add(ca.unwrap()).unwrap();
     }
     let chain = CertificateDer::pem_file_iter(&files.cert).unwrap().map(|c| c.unwrap()).collect();
-    let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(crate::tls::crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .unwrap()
         .with_root_certificates(roots)
@@ -178,7 +178,7 @@ async fn raw_client(
 async fn without_a_client_certificate_nobody_gets_in() {
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject;
-    use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring, version::TLS13};
+    use tokio_rustls::rustls::{ClientConfig, RootCertStore, version::TLS13};
     let pki = Pki::new();
     let mut request = CertificateRequest::new(AccessRole::Node, "1");
     request.names = vec!["localhost".to_owned()];
@@ -187,7 +187,7 @@ async fn without_a_client_certificate_nobody_gets_in() {
     let (addr, mut peers) = serve(&node, AcceptLimits::default()).await;
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(pki.dir().join("bundle.crt")).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(crate::tls::crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .unwrap()
         .with_root_certificates(roots)

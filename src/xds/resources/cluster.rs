@@ -22,37 +22,36 @@ pub(super) fn cluster(
     partition: Option<&PartitionName>,
     client: &XdsClient,
 ) -> Resource {
-    let plain = cds::Cluster {
+    let plain = message!(cds::Cluster {
         name: name.to_string(),
         cluster_discovery_type: Some(cds::cluster::ClusterDiscoveryType::Type(
             cds::cluster::DiscoveryType::Eds as i32,
         )),
-        eds_cluster_config: Some(cds::cluster::EdsClusterConfig {
+        eds_cluster_config: Some(message!(cds::cluster::EdsClusterConfig {
             eds_config: Some(ads_config_source()),
             service_name: String::new(),
-        }),
-        lb_policy: cds::cluster::LbPolicy::RoundRobin as i32,
-        ..Default::default()
-    };
+        })),
+        lb_policy: cds::cluster::LbPolicy::RoundRobin as i32
+    });
     let cluster = match client.kind {
         ClientKind::Grpc => plain,
-        ClientKind::Envoy => cds::Cluster {
+        ClientKind::Envoy => message!(cds::Cluster {
             connect_timeout: Some(duration_to_proto(CONNECT_TIMEOUT)),
-            common_lb_config: Some(cds::cluster::CommonLbConfig {
-                healthy_panic_threshold: Some(Percent { value: panic_threshold(name.side) }),
-                update_merge_window: Some(duration_to_proto(UPDATE_MERGE_WINDOW)),
-                ..Default::default()
-            }),
+            common_lb_config: Some(message!(cds::cluster::CommonLbConfig {
+                healthy_panic_threshold: Some(message!(Percent {
+                    value: panic_threshold(name.side)
+                })),
+                update_merge_window: Some(duration_to_proto(UPDATE_MERGE_WINDOW))
+            })),
             health_checks: vec![health_check(name.side, partition, client.round_trip)],
             circuit_breakers: Some(unlimited_circuit_breakers()),
-            upstream_connection_options: Some(cds::UpstreamConnectionOptions {
-                tcp_keepalive: Some(keepalive()),
-                ..Default::default()
-            }),
+            upstream_connection_options: Some(message!(cds::UpstreamConnectionOptions {
+                tcp_keepalive: Some(keepalive())
+            })),
             close_connections_on_host_health_failure: CLOSE_ON_FAILED_CHECK,
             ignore_health_on_host_removal: IGNORE_HEALTH_ON_REMOVAL,
             ..plain
-        },
+        }),
     };
     Resource::new(ResourceKind::Cluster, name.to_string(), None, &cluster)
 }
@@ -61,14 +60,12 @@ pub(super) fn cluster(
 /// 1,025th session.
 fn unlimited_circuit_breakers() -> cds::CircuitBreakers {
     let most = Some(u32_to_proto(MAX_SESSIONS));
-    cds::CircuitBreakers {
-        thresholds: vec![cds::circuit_breakers::Thresholds {
+    message!(cds::CircuitBreakers {
+        thresholds: vec![message!(cds::circuit_breakers::Thresholds {
             max_connections: most,
-            max_pending_requests: most,
-            ..Default::default()
-        }],
-        ..Default::default()
-    }
+            max_pending_requests: most
+        })]
+    })
 }
 
 fn health_check(
@@ -80,8 +77,8 @@ fn health_check(
     let check = HealthCheckSettings::for_side(side, round_trip);
     let interval = Some(duration_to_proto(check.interval));
     let path = check_path(check.path, partition.filter(|_| side == RouteSide::Write));
-    let http = HttpHealthCheck { path, ..Default::default() };
-    base::HealthCheck {
+    let http = message!(HttpHealthCheck { path });
+    message!(base::HealthCheck {
         timeout: Some(duration_to_proto(check.timeout)),
         // Use the same interval without traffic. With Envoy's default of one minute, a fenced
         // primary could go unnoticed for that long.
@@ -92,7 +89,6 @@ fn health_check(
         healthy_edge_interval: interval,
         unhealthy_threshold: Some(u32_to_proto(check.unhealthy_threshold)),
         healthy_threshold: Some(u32_to_proto(check.healthy_threshold)),
-        health_checker: Some(HealthChecker::HttpHealthCheck(http)),
-        ..Default::default()
-    }
+        health_checker: Some(HealthChecker::HttpHealthCheck(http))
+    })
 }

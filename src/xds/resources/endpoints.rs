@@ -131,7 +131,7 @@ fn group_by_locality(
         let weight = weights.fold(0_u32, |sum, weight| sum.saturating_add(weight.value));
         let Locality { region, zone, host: sub_zone } = locality;
         LocalityLbEndpoints {
-            locality: Some(base::Locality { region, zone, sub_zone }),
+            locality: Some(message!(base::Locality { region, zone, sub_zone })),
             lb_endpoints,
             load_balancing_weight: Some(u32_to_proto(weight)),
             priority,
@@ -151,11 +151,8 @@ fn lb_endpoint(
         ClientKind::Envoy => Some(health_check_config(&one.check)),
         ClientKind::Grpc => None,
     };
-    let endpoint = eds::Endpoint {
-        address: Some(address_to_proto(address)),
-        health_check_config,
-        ..Default::default()
-    };
+    let endpoint =
+        message!(eds::Endpoint { address: Some(address_to_proto(address)), health_check_config });
     let said = [("epoch", epoch.to_string()), ("instance", one.instance.to_string())];
     let (health, weight) = match accepts_sessions {
         true => (base::HealthStatus::Unknown, one.weight.clamp(1, MAX_WEIGHT)),
@@ -177,17 +174,16 @@ fn lb_endpoint(
 fn health_check_config(check: &str) -> HealthCheckConfig {
     if let Ok(address) = check.parse::<SocketAddr>() {
         let port_value = address.port().into();
-        return HealthCheckConfig {
+        return message!(HealthCheckConfig {
             address: Some(address_to_proto(address)),
-            port_value,
-            ..Default::default()
-        };
+            port_value
+        });
     }
     match check.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()) {
         Some(port) if port > 0 => {
-            HealthCheckConfig { port_value: port.into(), ..Default::default() }
+            message!(HealthCheckConfig { port_value: port.into() })
         }
-        _ => HealthCheckConfig { disable_active_health_check: true, ..Default::default() },
+        _ => message!(HealthCheckConfig { disable_active_health_check: true }),
     }
 }
 

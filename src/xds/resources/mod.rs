@@ -50,7 +50,8 @@ impl Resource {
         routes_position: Option<(Epoch, Revision)>,
         message: &impl Message,
     ) -> Self {
-        let body = Any { type_url: kind.type_url().to_owned(), value: message.encode_to_vec() };
+        let body =
+            message!(Any { type_url: kind.type_url().to_owned(), value: message.encode_to_vec() });
         let hash = xxh3_64(&body.value);
         let version = match routes_position {
             Some((epoch, _)) => format!("{epoch}-{hash:016x}"),
@@ -112,49 +113,47 @@ pub fn version_of<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Stri
 }
 
 fn to_any<M: Message + prost::Name>(message: &M) -> Any {
-    Any { type_url: M::type_url(), value: message.encode_to_vec() }
+    message!(Any { type_url: M::type_url(), value: message.encode_to_vec() })
 }
 
 /// Returns the config source that tells a client to fetch a resource over the same ADS stream.
 fn ads_config_source() -> base::ConfigSource {
     use base::config_source::ConfigSourceSpecifier::Ads;
-    base::ConfigSource {
+    message!(base::ConfigSource {
         resource_api_version: base::ApiVersion::V3 as i32,
-        config_source_specifier: Some(Ads(base::AggregatedConfigSource::default())),
-        ..Default::default()
-    }
+        config_source_specifier: Some(Ads(base::AggregatedConfigSource::default()))
+    })
 }
 
 fn address_to_proto(address: std::net::SocketAddr) -> base::Address {
     use base::address::Address::SocketAddress;
     use base::socket_address::PortSpecifier::PortValue;
-    base::Address {
-        address: Some(SocketAddress(base::SocketAddress {
+    message!(base::Address {
+        address: Some(SocketAddress(message!(base::SocketAddress {
             address: address.ip().to_string(),
-            port_specifier: Some(PortValue(address.port().into())),
-            ..Default::default()
-        })),
-    }
+            port_specifier: Some(PortValue(address.port().into()))
+        }))),
+    })
 }
 
 fn duration_to_proto(duration: Duration) -> proto::Duration {
     let seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
     let nanos = i32::try_from(duration.subsec_nanos()).unwrap_or(i32::MAX);
-    proto::Duration { seconds, nanos }
+    message!(proto::Duration { seconds, nanos })
 }
 
 /// Returns the TCP keepalive settings. Envoy enables none by default, so it would keep a session
 /// whose peer has silently disappeared.
 fn keepalive() -> base::TcpKeepalive {
-    base::TcpKeepalive {
+    message!(base::TcpKeepalive {
         keepalive_probes: Some(u32_to_proto(KEEPALIVE_PROBES)),
         keepalive_time: Some(u32_to_proto(KEEPALIVE_IDLE_S)),
         keepalive_interval: Some(u32_to_proto(KEEPALIVE_INTERVAL_S)),
-    }
+    })
 }
 
 fn u32_to_proto(value: u32) -> proto::UInt32Value {
-    proto::UInt32Value { value }
+    message!(proto::UInt32Value { value })
 }
 
 #[cfg(test)]

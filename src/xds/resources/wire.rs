@@ -64,7 +64,7 @@ struct MapEntry {
 /// Builds Envoy metadata that holds the string `fields` under the filter name `name`.
 pub(super) fn metadata<const N: usize>(name: &str, fields: [(&str, String); N]) -> OrderedMap {
     let entries = fields.into_iter().map(|(key, text)| {
-        let value = Value { kind: Some(Is::StringValue(text)) };
+        let value = message!(Value { kind: Some(Is::StringValue(text)) });
         MapEntry { key: key.to_owned(), value: value.encode_to_vec() }
     });
     let fields = OrderedMap { entries: entries.collect() };

@@ -167,18 +167,18 @@ fn respond(
     let nonce = stream.next_nonce();
     let system_version_info = version_of(resources.iter().map(Arc::as_ref));
     stream.subscription_mut(kind).record_response(&nonce, &system_version_info, resources);
-    let resource = |one: &Arc<Resource>| ads::Resource {
-        name: one.name.clone(),
-        version: one.version.clone(),
-        resource: Some(one.body.clone()),
-        ..Default::default()
+    let resource = |one: &Arc<Resource>| {
+        message!(ads::Resource {
+            name: one.name.clone(),
+            version: one.version.clone(),
+            resource: Some(one.body.clone())
+        })
     };
-    ads::DeltaDiscoveryResponse {
+    message!(ads::DeltaDiscoveryResponse {
         system_version_info,
         resources: resources.iter().map(resource).collect(),
         type_url: kind.type_url().to_owned(),
         removed_resources,
-        nonce,
-        ..Default::default()
-    }
+        nonce
+    })
 }

@@ -166,9 +166,9 @@ fn partial_response(
 
 fn not_found(name: String) -> ads::ResourceError {
     let message = format!("there is no {name}");
-    let error = Status { code: NOT_FOUND, message, details: Vec::new() };
-    let name = ads::ResourceName { name, dynamic_parameter_constraints: None };
-    ads::ResourceError { resource_name: Some(name), error_detail: Some(error) }
+    let error = message!(Status { code: NOT_FOUND, message, details: Vec::new() });
+    let name = message!(ads::ResourceName { name, dynamic_parameter_constraints: None });
+    message!(ads::ResourceError { resource_name: Some(name), error_detail: Some(error) })
 }
 
 fn respond(
@@ -180,12 +180,11 @@ fn respond(
     let nonce = stream.next_nonce();
     let version_info = version_of(resources.iter().map(Arc::as_ref));
     stream.subscription_mut(kind).record_response(&nonce, &version_info, resources);
-    ads::DiscoveryResponse {
+    message!(ads::DiscoveryResponse {
         version_info,
         resources: resources.iter().map(|one| one.body.clone()).collect(),
         type_url: kind.type_url().to_owned(),
         nonce,
-        resource_errors,
-        ..Default::default()
-    }
+        resource_errors
+    })
 }

@@ -1,5 +1,6 @@
 //! Tests a real coordinator's xDS port with hand-built requests that no client library would send.
 
+use regent_xds::message;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, SetAttr, TimeOrNow, WriteFlags,
 };
 use nix::libc;
 use parking_lot::Mutex;
@@ -47,8 +48,8 @@ impl Calls {
         Self { cable, listings: Mutex::default(), opened_count: AtomicU64::new(0) }
     }
 
-    fn make(&self, by: &Request, at: Name, mode: u32, body: Body) -> Result<FileAttr, Errno> {
-        let inode = Inode::new(body, Access { uid: by.uid(), gid: by.gid(), mode });
+    fn make(&self, owner: Owner, at: Name, mode: u16, body: Body) -> Result<FileAttr, Errno> {
+        let inode = Inode::new(body, Access { uid: owner.uid, gid: owner.gid, mode });
         self.cable.with(|device| {
             device.need_space()?;
             let number = device.tree.make(at, inode)?;
@@ -130,31 +131,22 @@ impl Filesystem for Calls {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _: Option<fuser::BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let changed = self.cable.with(|device| {
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 device.change(ino, size as usize)?.resize(size as usize);
             }
             let inode = device.tree.inode(ino)?;
             inode.access = Access {
-                uid: uid.unwrap_or(inode.access.uid),
-                gid: gid.unwrap_or(inode.access.gid),
-                mode: mode.unwrap_or(inode.access.mode),
+                uid: changes.uid.unwrap_or(inode.access.uid),
+                gid: changes.gid.unwrap_or(inode.access.gid),
+                mode: changes.mode.map_or(inode.access.mode, |mode| mode.bits()),
             };
-            inode.modified_at = match mtime {
+            inode.modified_at = match changes.mtime {
                 Some(TimeOrNow::SpecificTime(time)) => time,
                 Some(TimeOrNow::Now) => SystemTime::now(),
                 None => inode.modified_at,
@@ -174,33 +166,48 @@ impl Filesystem for Calls {
 
     fn mknod(
         &self,
-        by: &Request,
+        _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        kind: FileType,
+        mode: Mode,
+        _umask: Mode,
         _rdev: u32,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let made = Body::of_mode(mode).and_then(|body| self.make(by, (parent, name), mode, body));
+        let made = Body::of_kind(kind)
+            .and_then(|body| self.make(owner, (parent, name), mode.bits(), body));
         answer_entry(reply, made);
     }
 
     fn mkdir(
         &self,
-        by: &Request,
+        _: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _umask: Mode,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let body = Body::Directory(Directory::default());
-        answer_entry(reply, self.make(by, (dir, name), mode, body));
+        answer_entry(reply, self.make(owner, (dir, name), mode.bits(), body));
     }
 
-    fn symlink(&self, by: &Request, dir: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        answer_entry(reply, self.make(by, (dir, name), 0o777, Body::Symlink(target.to_owned())));
+    fn symlink(
+        &self,
+        _: &Request,
+        dir: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        answer_entry(reply, self.make(owner, (dir, name), 0o777, Body::Symlink(target.to_owned())));
     }
 
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -214,15 +221,18 @@ impl Filesystem for Calls {
 
     fn create(
         &self,
-        by: &Request,
+        _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        _flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        _: OpenFlags,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        match self.make(by, (parent, name), mode, Body::File(File::default())) {
+        match self.make(owner, (parent, name), mode.bits(), Body::File(File::default())) {
             Ok(attributes) => {
                 reply.created(&TTL, &attributes, Generation(0), FileHandle(0), OPENED)
             }
@@ -230,7 +240,7 @@ impl Filesystem for Calls {
         }
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         match self.cable.with(|_| Ok(())) {
             Ok(()) => reply.opened(FileHandle(0), OPENED),
             Err(error) => reply.error(error),
@@ -287,11 +297,11 @@ impl Filesystem for Calls {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let end = (offset + length) as usize;
-        let done = self.cable.with(|device| match mode {
+        let done = self.cable.with(|device| match mode.bits() {
             0 => device.change(ino, end).map(|file| file.grow(end)),
             libc::FALLOC_FL_KEEP_SIZE => device.change(ino, end).map(|_| ()),
             _ => Err(Errno::EOPNOTSUPP),
@@ -323,6 +333,7 @@ impl Filesystem for Calls {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         // The kernel enforces RENAME_NOREPLACE by itself.

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use fuser::{Errno, INodeNo};
+use fuser::{Errno, FileType, INodeNo};
 
 use crate::inode::{Access, Body, Inode};
 use crate::tree::{ROOT, Tree};
@@ -52,7 +52,8 @@ fn read(path: &Path, metadata: &Metadata) -> io::Result<Inode> {
     let mut body = if metadata.is_symlink() {
         Body::Symlink(fs::read_link(path)?)
     } else {
-        Body::of_mode(metadata.mode()).map_err(system)?
+        let kind = FileType::from_std(metadata.file_type()).ok_or(Errno::EPERM);
+        kind.and_then(Body::of_kind).map_err(system)?
     };
     if let Body::File(file) = &mut body {
         file.write(0, &fs::read(path)?);
@@ -61,7 +62,7 @@ fn read(path: &Path, metadata: &Metadata) -> io::Result<Inode> {
 }
 
 fn access(metadata: &Metadata) -> Access {
-    Access { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() }
+    Access { uid: metadata.uid(), gid: metadata.gid(), mode: (metadata.mode() & 0o7777) as u16 }
 }
 
 fn system(errno: Errno) -> io::Error {

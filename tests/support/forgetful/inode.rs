@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use fuser::{Errno, FileAttr, FileType, INodeNo};
-use nix::libc;
 
 use crate::file::{BLOCK, File};
 
@@ -31,7 +30,7 @@ pub(crate) enum Body {
 pub(crate) struct Access {
     pub uid: u32,
     pub gid: u32,
-    pub mode: u32,
+    pub mode: u16,
 }
 
 /// The name that an inode was made with, or was last renamed to.
@@ -57,13 +56,12 @@ pub(crate) struct Inode {
 }
 
 impl Body {
-    /// An empty body of the type that `mode` states. Devices are refused.
-    pub fn of_mode(mode: u32) -> Result<Self, Errno> {
-        match mode & libc::S_IFMT {
-            libc::S_IFREG => Ok(Self::File(File::default())),
-            libc::S_IFDIR => Ok(Self::Directory(Directory::default())),
-            libc::S_IFSOCK => Ok(Self::Special(FileType::Socket)),
-            libc::S_IFIFO => Ok(Self::Special(FileType::NamedPipe)),
+    /// An empty body of the given type. Devices are refused.
+    pub fn of_kind(kind: FileType) -> Result<Self, Errno> {
+        match kind {
+            FileType::RegularFile => Ok(Self::File(File::default())),
+            FileType::Directory => Ok(Self::Directory(Directory::default())),
+            FileType::Socket | FileType::NamedPipe => Ok(Self::Special(kind)),
             _ => Err(Errno::EPERM),
         }
     }
@@ -102,7 +100,7 @@ impl Inode {
             ctime: self.modified_at,
             crtime: self.modified_at,
             kind,
-            perm: (self.access.mode & 0o7777) as u16,
+            perm: self.access.mode,
             nlink: self.seen_count,
             uid: self.access.uid,
             gid: self.access.gid,

@@ -14,7 +14,6 @@ use tokio::sync::watch;
 
 use crate::postgres::cutover::CutoverHandle;
 use crate::postgres::monitor::health;
-use crate::postgres::tasks::slots;
 
 /// The input channel of each PostgreSQL background task.
 pub(crate) struct TaskChannels {

@@ -268,7 +268,7 @@ impl DrillRow {
     pub fn hash(&self) -> String {
         let bytes = match self.plan.level() >= DISASTER_RECOVERY_LEVEL {
             true => minicbor::to_vec(self).expect("a vector takes each byte"),
-            false => postcard::to_stdvec(self).expect("a row has no type postcard refuses"),
+            false => postcard::to_vec(self).expect("a row has no type postcard refuses"),
         };
         Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
     }

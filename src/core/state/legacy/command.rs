@@ -567,13 +567,10 @@ forms! {
 }
 
 pub(crate) fn encode(command: &Family) -> Vec<u8> {
-    postcard::to_stdvec(&flat(command.clone())).expect("a command has no type postcard refuses")
+    postcard::to_vec(&flat(command.clone())).expect("a command has no type postcard refuses")
 }
 
 /// Decodes a command in the positional format. Trailing bytes are an error.
-pub(crate) fn decode(body: &[u8]) -> postcard::Result<Family> {
-    match postcard::take_from_bytes::<LegacyCommand>(body)? {
-        (command, []) => Ok(command.into()),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
-    }
+pub(crate) fn decode(body: &[u8]) -> Result<Family, crate::PostcardError> {
+    postcard::from_bytes_exact::<LegacyCommand>(body).map(Into::into)
 }

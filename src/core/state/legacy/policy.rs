@@ -244,8 +244,8 @@ mod tests {
                 restart_grace_ms: policy.restart_grace_ms,
                 failover_cooldown_ms: policy.failover_cooldown_ms,
             };
-            let bytes = postcard::to_stdvec(&first).expect("plain");
-            assert_eq!(postcard::to_stdvec(&policy).expect("plain"), bytes);
+            let bytes = postcard::to_vec(&first).expect("plain");
+            assert_eq!(postcard::to_vec(&policy).expect("plain"), bytes);
             assert_eq!(postcard::from_bytes::<Policy>(&bytes).expect("plain"), policy);
         }
     }
@@ -254,7 +254,7 @@ mod tests {
     fn a_strict_one_reads_back_and_is_no_word_of_the_first_releases() {
         let base = Policy::default_for(ReplicationMode::Quorum);
         let strict = Policy { on_lowered_sync: LoweredSync::Strict, ..base };
-        let bytes = postcard::to_stdvec(&strict).expect("plain");
+        let bytes = postcard::to_vec(&strict).expect("plain");
         assert_eq!(postcard::from_bytes::<Policy>(&bytes).expect("plain"), strict);
         assert!(postcard::from_bytes::<ReplicationMode>(&bytes).is_err());
     }
@@ -268,7 +268,7 @@ mod tests {
                 if mode == ReplicationMode::Lease && on_lowered_sync == LoweredSync::Strict {
                     continue;
                 }
-                let bytes = postcard::to_stdvec(&policy).expect("plain");
+                let bytes = postcard::to_vec(&policy).expect("plain");
                 assert_eq!(postcard::from_bytes::<Policy>(&bytes).expect("plain"), policy);
                 assert!(postcard::from_bytes::<BaseMode>(&bytes).is_err());
             }

@@ -86,7 +86,7 @@ impl<'de> Visitor<'de> for SnapshotSeed {
 pub(in crate::state) fn decode(
     body: &[u8],
     layout: u16,
-) -> postcard::Result<(ReplicatedState, usize)> {
+) -> Result<(ReplicatedState, usize), crate::PostcardError> {
     let mut from = postcard::Deserializer::from_bytes(body);
     let state = SnapshotSeed(layout).deserialize(&mut from)?;
     Ok((state, from.finalize()?.len()))

@@ -73,7 +73,7 @@ impl VerifyingConnector {
         if roots.is_empty() {
             return Err(bad("any CA certificate"));
         }
-        let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+        let provider = super::unchecked::crypto_provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|_| bad("a TLS protocol version for the CA"))?

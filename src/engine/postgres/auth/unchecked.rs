@@ -47,12 +47,21 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
+/// Returns the cryptography for TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc would add a large C library to the build"
+)]
+pub(super) fn crypto_provider() -> Arc<crypto::CryptoProvider> {
+    Arc::new(crypto::ring::default_provider())
+}
+
 pub(crate) fn unverified_connector() -> io::Result<TlsConnector> {
-    let config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()

@@ -71,7 +71,7 @@ impl CoordinatorLogs {
 
     fn parse_timestamp(&self, line: &str) -> Option<Instant> {
         let stamp = line.split_whitespace().next()?;
-        let at: SystemTime = stamp.parse::<Timestamp>().ok()?.into();
+        let at = SystemTime::try_from(stamp.parse::<Timestamp>().ok()?).ok()?;
         let (wall, instant) = self.clock_reference;
         match at.duration_since(wall) {
             Ok(after) => instant.checked_add(after),

@@ -19,7 +19,7 @@ const LEVEL: u32 = 19;
 fn window() -> AuditLog {
     let records = Vec::from_iter(chain(6, "")[4..].iter().map(|record| (**record).clone()));
     let head = AuditAnchor { number: 6, hash: records[1].hash };
-    postcard::from_bytes(&postcard::to_stdvec(&(records, head)).unwrap()).unwrap()
+    postcard::from_bytes(&postcard::to_vec(&(records, head)).unwrap()).unwrap()
 }
 
 fn write(

@@ -113,7 +113,7 @@ impl Backup {
                 .take(2 + DAYS_AHEAD as usize)
             {
                 for time in at.iter().filter_map(|it| it.parse::<Time>().ok()) {
-                    let due = day.to_datetime(time).to_zoned(today.time_zone().clone());
+                    let due = day.to_datetime(time).to_zoned_datetime(today.time_zone().clone());
                     all.push(due.map_err(wrong)?.timestamp().as_millisecond());
                 }
             }

@@ -34,7 +34,8 @@ impl Peer {
     fn send(&mut self, request: DeltaDiscoveryRequest) -> Result<String, InvalidXdsRequest> {
         let initial_resource_versions = std::mem::take(&mut self.had).into_iter().collect();
         let node = self.node.take();
-        let request = DeltaDiscoveryRequest { node, initial_resource_versions, ..request };
+        let request =
+            message!(DeltaDiscoveryRequest { node, initial_resource_versions, ..request });
         let output = self.session.handle_request(request)?;
         self.nonces.see(&output);
         Ok(lines(&output))
@@ -43,24 +44,23 @@ impl Peer {
     /// `+name` subscribes, `-name` unsubscribes. Not an answer to anything.
     fn ask(&mut self, kind: ResourceKind, names: &[&str]) -> String {
         let with = |sign| names.iter().filter_map(move |name| name.strip_prefix(sign));
-        let request = DeltaDiscoveryRequest {
+        let request = message!(DeltaDiscoveryRequest {
             type_url: kind.type_url().into(),
             resource_names_subscribe: with('+').map(str::to_owned).collect(),
-            resource_names_unsubscribe: with('-').map(str::to_owned).collect(),
-            ..Default::default()
-        };
+            resource_names_unsubscribe: with('-').map(str::to_owned).collect()
+        });
         self.send(request).expect("it is not refused")
     }
 
     /// Answers the last response of a kind: an ACK, or a NACK in these words.
     fn answer(&mut self, kind: ResourceKind, error: Option<&str>) -> String {
-        let error = error.map(|text| Status { code: 3, message: text.into(), details: Vec::new() });
-        let request = DeltaDiscoveryRequest {
+        let error = error
+            .map(|text| message!(Status { code: 3, message: text.into(), details: Vec::new() }));
+        let request = message!(DeltaDiscoveryRequest {
             type_url: kind.type_url().into(),
             response_nonce: self.nonces.of(kind),
-            error_detail: error,
-            ..Default::default()
-        };
+            error_detail: error
+        });
         self.send(request).expect("it is not refused")
     }
 
@@ -106,12 +106,11 @@ fn a_subscription_counts_whatever_its_nonce() {
     let mut peer = Peer::default();
     peer.ask(EDS, &["+s.write"]);
     peer.tell(primary("a", 7));
-    let request = DeltaDiscoveryRequest {
+    let request = message!(DeltaDiscoveryRequest {
         type_url: EDS.type_url().into(),
         response_nonce: "long ago".into(),
-        resource_names_subscribe: strings(&["s.read"]),
-        ..Default::default()
-    };
+        resource_names_subscribe: strings(&["s.read"])
+    });
     assert_eq!(peer.send(request).as_deref(), Ok("eds: s.read=a"));
 }
 
@@ -200,7 +199,7 @@ fn names_are_bounded_over_all_requests_of_a_stream() {
     let names = |from: usize, count: usize| {
         let names = (from..from + count).map(|at| format!("s{at}.write")).collect();
         let type_url = EDS.type_url().into();
-        DeltaDiscoveryRequest { type_url, resource_names_subscribe: names, ..Default::default() }
+        message!(DeltaDiscoveryRequest { type_url, resource_names_subscribe: names })
     };
     assert!(peer.send(names(0, MAX_NAMES)).is_ok());
     assert_eq!(

@@ -109,7 +109,7 @@ fn name_of(any: &Any) -> String {
 }
 
 fn no(refuse: bool) -> Option<Status> {
-    refuse.then(|| Status { code: 3, message: "no".into(), details: Vec::new() })
+    refuse.then(|| message!(Status { code: 3, message: "no".into(), details: Vec::new() }))
 }
 
 impl Form for super::super::sotw::StateOfTheWorld {
@@ -153,7 +153,7 @@ impl Form for super::super::sotw::StateOfTheWorld {
         for error in answer.resource_errors {
             kept.cache.remove(&error.resource_name.expect("it says of what").name);
         }
-        ads::DiscoveryRequest { error_detail: no(refuse), ..Self::repeat(kind, kept) }
+        message!(ads::DiscoveryRequest { error_detail: no(refuse), ..Self::repeat(kind, kept) })
     }
 
     fn repeat(kind: ResourceKind, kept: &Kept) -> Self::RequestMessage {
@@ -161,16 +161,15 @@ impl Form for super::super::sotw::StateOfTheWorld {
         if kept.all && !kept.nameless {
             resource_names.push("*".into());
         }
-        ads::DiscoveryRequest {
+        message!(ads::DiscoveryRequest {
             type_url: kind.type_url().into(),
             response_nonce: kept.nonce.clone(),
-            resource_names,
-            ..Default::default()
-        }
+            resource_names
+        })
     }
 
     fn with_node(ask: Self::RequestMessage, node: Node) -> Self::RequestMessage {
-        Self::RequestMessage { node: Some(node), ..ask }
+        message!(Self::RequestMessage { node: Some(node), ..ask })
     }
 }
 
@@ -197,12 +196,11 @@ impl Form for super::super::delta::Incremental {
         }
         let nameless = !kept.asked && add.is_empty();
         (kept.names, kept.all, kept.asked) = (names, all || nameless, true);
-        ads::DeltaDiscoveryRequest {
+        message!(ads::DeltaDiscoveryRequest {
             type_url: kind.type_url().into(),
             resource_names_subscribe: add,
-            resource_names_unsubscribe: drop,
-            ..Default::default()
-        }
+            resource_names_unsubscribe: drop
+        })
     }
 
     fn again(kind: ResourceKind, kept: &mut Kept) -> Self::RequestMessage {
@@ -211,10 +209,10 @@ impl Form for super::super::delta::Incremental {
         kept.asked = false;
         let had = kept.cache.iter().map(|(name, (version, _))| (name.clone(), version.clone()));
         let initial_resource_versions = had.collect();
-        ads::DeltaDiscoveryRequest {
+        message!(ads::DeltaDiscoveryRequest {
             initial_resource_versions,
             ..Self::want(kind, kept, names, all)
-        }
+        })
     }
 
     fn read(
@@ -235,16 +233,19 @@ impl Form for super::super::delta::Incremental {
         for name in answer.removed_resources {
             kept.cache.remove(&name);
         }
-        ads::DeltaDiscoveryRequest { error_detail: no(refuse), ..Self::repeat(kind, kept) }
+        message!(ads::DeltaDiscoveryRequest {
+            error_detail: no(refuse),
+            ..Self::repeat(kind, kept)
+        })
     }
 
     fn repeat(kind: ResourceKind, kept: &Kept) -> Self::RequestMessage {
         let (type_url, response_nonce) = (kind.type_url().into(), kept.nonce.clone());
-        ads::DeltaDiscoveryRequest { type_url, response_nonce, ..Default::default() }
+        message!(ads::DeltaDiscoveryRequest { type_url, response_nonce })
     }
 
     fn with_node(ask: Self::RequestMessage, node: Node) -> Self::RequestMessage {
-        Self::RequestMessage { node: Some(node), ..ask }
+        message!(Self::RequestMessage { node: Some(node), ..ask })
     }
 }
 
@@ -456,25 +457,21 @@ proptest! {
     #[test]
     fn a_client_that_keeps_no_rule_breaks_nothing(events in hostile()) {
         attack::<super::super::sotw::StateOfTheWorld>(&events, |(kind, names, _, number, bad)| {
-            ads::DiscoveryRequest {
+            message!(ads::DiscoveryRequest {
                 type_url: url(*kind),
                 resource_names: names_of(names),
                 response_nonce: nonce(*number),
-                error_detail: no(*bad),
-                ..Default::default()
-            }
+                error_detail: no(*bad) })
         });
         attack::<super::super::delta::Incremental>(&events, |(kind, names, gone, number, bad)| {
             let had = names_of(gone).into_iter().map(|name| (name, nonce(*number)));
-            ads::DeltaDiscoveryRequest {
+            message!(ads::DeltaDiscoveryRequest {
                 type_url: url(*kind),
                 resource_names_subscribe: names_of(names),
                 resource_names_unsubscribe: names_of(gone),
                 initial_resource_versions: had.collect(),
                 response_nonce: nonce(*number),
-                error_detail: no(*bad),
-                ..Default::default()
-            }
+                error_detail: no(*bad) })
         });
     }
 }

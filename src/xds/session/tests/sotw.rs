@@ -31,7 +31,7 @@ impl Peer {
     }
 
     fn send(&mut self, request: DiscoveryRequest) -> Result<String, InvalidXdsRequest> {
-        let request = DiscoveryRequest { node: self.node.take(), ..request };
+        let request = message!(DiscoveryRequest { node: self.node.take(), ..request });
         let output = self.session.handle_request(request)?;
         self.nonces.see(&output);
         Ok(lines(&output))
@@ -44,24 +44,22 @@ impl Peer {
     }
 
     fn ask_with(&mut self, kind: ResourceKind, names: &[&str], nonce: &str) -> String {
-        let request = DiscoveryRequest {
+        let request = message!(DiscoveryRequest {
             type_url: kind.type_url().into(),
             resource_names: strings(names),
-            response_nonce: nonce.into(),
-            ..Default::default()
-        };
+            response_nonce: nonce.into()
+        });
         self.send(request).expect("it is not refused")
     }
 
     fn nack(&mut self, kind: ResourceKind, names: &[&str]) -> String {
-        let error = Status { code: 3, message: "no\u{1b}good\n".into(), details: vec![] };
-        let request = DiscoveryRequest {
+        let error = message!(Status { code: 3, message: "no\u{1b}good\n".into(), details: vec![] });
+        let request = message!(DiscoveryRequest {
             type_url: kind.type_url().into(),
             resource_names: strings(names),
             response_nonce: self.nonces.of(kind),
-            error_detail: Some(error),
-            ..Default::default()
-        };
+            error_detail: Some(error)
+        });
         self.send(request).expect("it is not refused")
     }
 
@@ -297,12 +295,12 @@ fn clusters_are_said_again_with_their_endpoints_during_a_hold() {
 #[test]
 fn other_kinds_are_not_answered_and_noted_once() {
     let mut peer = Peer::default();
-    let request = || DiscoveryRequest { type_url: "x/Secret".into(), ..Default::default() };
+    let request = || message!(DiscoveryRequest { type_url: "x/Secret".into() });
     assert_eq!(peer.send(request()).as_deref(), Ok("unknown x/Secret"));
     assert_eq!(peer.send(request()).as_deref(), Ok(""));
     for at in 0..100 {
         let type_url = format!("x/{at}");
-        let noted = peer.send(DiscoveryRequest { type_url, ..Default::default() });
+        let noted = peer.send(message!(DiscoveryRequest { type_url }));
         assert_eq!(
             noted.expect("it is not refused").is_empty(),
             at >= MAX_REPORTED_UNKNOWN_TYPES - 1
@@ -315,7 +313,7 @@ fn what_is_beyond_a_bound_ends_the_stream() {
     let names = |count: usize| (0..count).map(|at| format!("s{at}.write")).collect::<Vec<_>>();
     let ask = |resource_names| {
         let type_url = EDS.type_url().into();
-        let request = DiscoveryRequest { type_url, resource_names, ..Default::default() };
+        let request = message!(DiscoveryRequest { type_url, resource_names });
         SotwSession::default().handle_request(request).map(|output| output.follow.len())
     };
     assert_eq!(ask(names(MAX_NAMES)), Ok(MAX_NAMES));
