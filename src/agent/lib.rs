@@ -1,6 +1,8 @@
 //! regent-agent: the process that manages one database instance. `regent_core::agent::machine`
 //! makes the decisions, and this crate performs the I/O.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! ```text
 //!  coordinators, fencer,  ──> events ──> state machine ──> effects ──> coordinators (session, stream)
 //!  probes, steps                              │                    ──> fencer ──> PostgreSQL
@@ -23,6 +25,7 @@ mod peer_probe;
 mod postgres;
 mod report;
 mod role_hook;
+mod roster;
 mod runtime;
 mod server;
 mod start;

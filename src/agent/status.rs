@@ -18,8 +18,8 @@ use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 
 use crate::guard::FencerHandle;
-use crate::http::roster::Roster;
 use crate::postgres::site::ServedPartitions;
+use crate::roster::Roster;
 
 /// The status that the agent publishes about its instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

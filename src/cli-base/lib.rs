@@ -1,5 +1,7 @@
 //! Infrastructure shared by all `regent` commands. This crate contains no command itself.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! - `context`: the global options and the output.
 //! - `config`, `connect`: connect to the coordinators using flags, environment variables and
 //!   `client.toml`.

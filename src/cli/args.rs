@@ -36,31 +36,31 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a coordinator
-    Server(command::server::Args),
+    Server(command::server::ServerArgs),
     /// Run the agent that manages one database instance
-    Agent(command::agent::Args),
+    Agent(command::agent::AgentArgs),
     /// Run or test a driver (adapter for a database other than PostgreSQL)
     #[command(subcommand)]
-    Driver(command::driver::Verb),
+    Driver(command::driver::DriverCommand),
     /// Show whether each service accepts writes and, if not, why and what to do
-    Status(command::status::Args),
+    Status(command::status::StatusArgs),
     /// Serve the web console for services, operations and approval requests
-    Console(command::console::Args),
+    Console(command::console::ConsoleArgs),
     /// Check for problems that would prevent a failover or a restore
-    Doctor(command::doctor::Args),
+    Doctor(command::doctor::DoctorArgs),
     /// Write a draft post-mortem of a failover or another operation
-    Report(command::report::Args),
+    Report(command::report::ReportArgs),
     /// Test notification receivers, and show undelivered notifications
     #[command(subcommand)]
-    Notify(command::notify::Verb),
+    Notify(command::notify::NotifyCommand),
     /// Wait until all coordinators and the given services' instances are ready
-    Wait(command::wait::Args),
+    Wait(command::wait::WaitArgs),
     /// Create, change, show and delete services (a primary and its standbys)
     #[command(subcommand)]
-    Services(command::services::Verb),
+    Services(command::services::ServicesCommand),
     /// Add, remove and replace instances of a service
     #[command(subcommand)]
-    Instances(command::instances::Verb),
+    Instances(command::instances::InstancesCommand),
     /// Restart PostgreSQL on the instances of a service, one at a time
     Restart(command::work::RestartArgs),
     /// Reload the PostgreSQL configuration files of a service
@@ -69,33 +69,33 @@ pub enum Command {
     Reinit(command::work::ReinitArgs),
     /// Run a point-in-time recovery or a major PostgreSQL upgrade of a service
     #[command(subcommand)]
-    Database(command::database::Verb),
+    Database(command::database::DatabaseCommand),
     /// Compare data between a primary and its standbys, or active-active sites
-    Verify(command::verify::Args),
+    Verify(command::verify::VerifyArgs),
     /// Stop the primary cleanly and promote a standby, without losing commits
     Switchover(command::role_change::SwitchoverArgs),
     /// Promote a standby because the primary has failed or is unreachable
     Failover(command::role_change::FailoverArgs),
     /// Promote a service that replicates from an external primary
-    Takeover(command::takeover::Args),
+    Takeover(command::takeover::TakeoverArgs),
     /// Move the primaries of all services out of a region or a zone
     Evacuate(command::evacuate::EvacuateArgs),
     /// Move primaries back to where they were before an evacuation
     Failback(command::evacuate::FailbackArgs),
     /// Show, approve or abort evacuations and failbacks
     #[command(subcommand)]
-    Moves(command::evacuate::moves::Verb),
+    Moves(command::evacuate::moves::MovesCommand),
     /// List, show or abort operations such as failovers, restarts and restores
     #[command(subcommand)]
-    Operations(command::operations::Verb),
+    Operations(command::operations::OperationsCommand),
     /// Show a service's state in detail, what Regent would do, and what prevents it
-    Explain(command::explain::Args),
+    Explain(command::explain::ExplainArgs),
     /// Show where clients are routed, or print a load balancer configuration
-    Routes(Box<command::routes::Args>),
+    Routes(Box<command::routes::RoutesArgs>),
     /// Notify HAProxy of a new primary without waiting for its health checks
-    HaproxySync(command::haproxy_sync::Args),
+    HaproxySync(command::haproxy_sync::HaproxySyncArgs),
     /// Pause PgBouncer while there is no primary, and resume it on the new one
-    PgbouncerSync(command::pgbouncer_sync::Args),
+    PgbouncerSync(command::pgbouncer_sync::PgbouncerSyncArgs),
     /// List and show approval requests for failovers and other risky actions
     #[command(subcommand)]
     Approvals(command::approvals::VerbOrVote),
@@ -104,69 +104,69 @@ pub enum Command {
     /// Deny an approval request
     Deny(command::approvals::VoteArgs),
     /// Turn off automatic failover, for example to stop agents or coordinators
-    Pause(command::pause::Args),
+    Pause(command::pause::PauseArgs),
     /// Turn automatic failover back on after a pause
-    Resume(command::pause::Args),
+    Resume(command::pause::PauseArgs),
     /// Manage change freezes, during which a failover waits for approval
     #[command(subcommand)]
-    Freeze(command::windows::Verb),
+    Freeze(command::windows::WindowsCommand),
     /// Exclude planned downtime from error budgets; list or cancel scheduled switchovers
     #[command(subcommand)]
-    Maintenance(command::windows::Verb),
+    Maintenance(command::windows::WindowsCommand),
     /// Show what would happen after a failure, without changing anything
-    Simulate(command::simulate::Args),
+    Simulate(command::simulate::SimulateArgs),
     /// Run and schedule disaster recovery drills, and show their reports
     #[command(subcommand)]
-    Drill(command::drill::Verb),
+    Drill(command::drill::DrillCommand),
     /// Set RTO, RPO and availability targets, and compare outages with them
     #[command(subcommand, name = "slo", alias = "recovery")]
-    Recovery(command::recovery::Verb),
+    Recovery(command::recovery::RecoveryCommand),
     /// Manage active-active replication: which of two sites writes which rows
     #[command(subcommand)]
-    Partitions(command::partitions::Verb),
+    Partitions(command::partitions::PartitionsCommand),
     /// Run and watch leader elections for your own applications
     #[command(subcommand)]
-    Election(command::election::Verb),
+    Election(command::election::ElectionCommand),
     /// List, add and remove coordinators
     #[command(subcommand)]
-    Members(command::members::Verb),
+    Members(command::members::MembersCommand),
     /// Back up the coordinators' state (for a database, use `agent backup`)
     #[command(name = "backup-state", alias = "backup")]
-    Backup(command::backup::Args),
+    Backup(command::backup::BackupArgs),
     /// Restore the coordinators' state (for a database, use `database restore`)
     #[command(name = "restore-state", alias = "restore")]
-    Restore(command::restore::Args),
+    Restore(command::restore::RestoreCoordinatorsArgs),
     /// Recover the coordinators after a majority of them is permanently lost
     #[command(name = "recover-quorum", alias = "recover")]
-    Recover(command::recover::Args),
+    Recover(command::recover::RecoverArgs),
     /// Restrict an identity's access to specific services and elections
     #[command(subcommand)]
-    Bindings(command::access::Verb),
+    Bindings(command::access::AccessCommand),
     /// Show whether an identity has a permission on a resource, and why
     Can(command::access::Can),
     /// Read, verify and export the audit log
     #[command(subcommand)]
-    Audit(command::audit::Verb),
+    Audit(command::audit::AuditCommand),
     /// Generate certificates, configuration and systemd units for a new cluster
-    Deploy(command::deploy::Args),
+    Deploy(command::deploy::DeployHostsArgs),
     /// Create and renew TLS certificates, if you have no CA of your own
     #[command(subcommand)]
-    Pki(command::pki::Verb),
+    Pki(command::pki::PkiCommand),
     /// Run benchmarks, such as failover time and coordinator throughput
     #[command(subcommand)]
-    Bench(command::bench::Verb),
+    Bench(command::bench::BenchCommand),
     /// Run consistency tests against your own cluster, and write a report
-    Selftest(command::selftest::Args),
+    Selftest(command::selftest::SelftestArgs),
     /// Run a complete test cluster (a lab) on this machine
     #[command(subcommand)]
-    Lab(command::lab::Verb),
+    Lab(command::lab::LabCommand),
     /// Demonstrate a failover on this machine, in about 20 seconds
-    Demo(command::demo::Args),
+    Demo(command::demo::DemoArgs),
     /// Print a shell completion script
-    Completions(command::completions::Args),
+    Completions(command::completions::CompletionsArgs),
     /// Commands for Regent's own build and containers
     #[command(subcommand, hide = true)]
-    Internal(command::internal::Verb),
+    Internal(command::internal::InternalCommand),
 }
 
 #[cfg(test)]

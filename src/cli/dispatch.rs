@@ -15,12 +15,13 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::OutputFormat;
 
-/// Runs a command. The future is boxed because `lab exec_in_lab` calls this function recursively.
+/// Runs a command. The future is boxed because `lab exec` calls this function recursively.
 pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, CliResult> {
     Box::pin(async move {
         let prints_toml = matches!(
             command,
-            Command::Services(services::Verb::Show { .. }) | Command::Lab(lab::Verb::Exec(_))
+            Command::Services(services::ServicesCommand::Show { .. })
+                | Command::Lab(lab::LabCommand::Exec(_))
         );
         if context.out.format == OutputFormat::Toml && !prints_toml {
             return Err(
@@ -86,7 +87,7 @@ pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, Cli
             Command::Demo(args) if args.console => console::demo(context, args).await,
             Command::Demo(args) => demo::run(context, args).await,
             Command::Completions(args) => completions::run(context, &args),
-            Command::Internal(verb @ internal::Verb::Install { stay: true, .. }) => {
+            Command::Internal(verb @ internal::InternalCommand::Install { stay: true, .. }) => {
                 internal::run_and_wait_for_signal(context, &verb).await
             }
             Command::Internal(verb) => internal::run(context, &verb),

@@ -1,5 +1,7 @@
 //! The `regent` command line, which prints tables for operators and JSON (`-o json`) for scripts.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! A command sends requests to the cluster, prints the response, and exits with 0 (success), 1
 //! (refused), 2 (usage error), 3 (unreachable) or 4 (internal error). The CLI makes no decisions
 //! itself: the coordinators decide what is allowed, and `regent-core` validates declarations.

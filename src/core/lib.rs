@@ -1,5 +1,8 @@
 //! regent-core: all of Regent's decisions, as pure functions of their inputs.
 //!
+//! Most of this crate is internal. `docs/rust.md` lists the few items that other programs can rely
+//! on, such as [`lease::EpochGuard`]. Everything else can change in any release.
+//!
 //! This crate must not use tokio, tonic, clocks, randomness, the environment or files. Two replicas
 //! that apply the same entries must end with identical bytes, and a test must be able to replay any
 //! history. The I/O layers gather facts, call this crate, carry out its decisions and report the

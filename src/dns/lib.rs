@@ -1,6 +1,8 @@
 //! A small authoritative DNS server that publishes the routes (primary and standby addresses) of
 //! Regent's services, for clients that have no better way to follow a failover.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! ```text
 //! query ─► answer (pure function) ─► response     serve: UDP and TCP listeners, with limits
 //!            │        └── records: converts endpoints to DNS records

@@ -1,6 +1,8 @@
 //! regent-engine: the operations that an agent can perform on a database, as traits, and their
 //! implementation for PostgreSQL.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! An engine never starts, stops or signals the server, because the fencer owns the process. It
 //! returns a [`StartCommand`] instead, and reloads the server or terminates its processes through
 //! the caller's [`ServerProcess`]. An engine also makes no decisions: the agent decides when to

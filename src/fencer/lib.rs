@@ -1,6 +1,8 @@
 //! The fencer: a small process that kills PostgreSQL when the primary's lease expires, even if the
 //! agent hangs or dies.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! The fencer is process 1 of a PID namespace in which PostgreSQL runs, so PostgreSQL cannot
 //! outlive it. It keeps running while the agent restarts. See the process containment (E1) and
 //! agent takeover (E2) rules.

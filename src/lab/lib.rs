@@ -1,6 +1,8 @@
 //! Runs a lab: a complete Regent cluster on the local machine, for manual trials, tests and fault
 //! injection.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! `up` creates the certificates, configuration files and processes in one directory, and records
 //! them in `<dir>/lab.json`. Later commands (`status`, `heal`, `down`) work from that file alone.
 //! The lab never kills a process that it did not start, because [`process::Process`] identifies a

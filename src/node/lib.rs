@@ -1,5 +1,7 @@
 //! The coordinator process, `regent server`.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! A coordinator is the I/O layer around [`regent_core`] and [`regent_raft`]. It accepts requests
 //! over mTLS, checks the caller's permissions, and turns the requests into Raft log entries or
 //! linearizable reads. It makes no decisions itself: `State::apply` decides from the Raft log alone

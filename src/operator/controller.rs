@@ -40,7 +40,7 @@ const WATCHED_KINDS: [ResourceKind; 11] = [
 ];
 
 #[derive(clap::Args)]
-pub struct Args {
+pub struct ControllerArgs {
     /// Default image for new resources that do not specify one
     #[arg(long, env = "REGENT_IMAGE")]
     image: String,
@@ -74,7 +74,7 @@ pub struct OperatorContext {
     metrics: Arc<Metrics>,
 }
 
-pub async fn run(args: Args) -> Result<()> {
+pub async fn run(args: ControllerArgs) -> Result<()> {
     let metrics = Arc::<Metrics>::default();
     health::serve(args.health, metrics.clone()).await?;
     let client = kube::Client::try_default().await?;

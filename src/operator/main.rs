@@ -37,7 +37,7 @@ use error::{Error, Result};
 /// The Kubernetes operator of Regent
 #[derive(Parser)]
 #[command(version)]
-struct Args {
+struct OperatorArgs {
     /// Minimum log level: error, warn, info, debug or trace
     #[arg(long, global = true, env = "REGENT_LOG", default_value = "info")]
     log: LevelFilter,
@@ -45,7 +45,7 @@ struct Args {
     #[arg(long, global = true, default_value = "text")]
     log_format: LogFormat,
     #[command(subcommand)]
-    verb: Verb,
+    verb: OperatorCommand,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -55,11 +55,11 @@ enum LogFormat {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum OperatorCommand {
     /// Run the operator, which reconciles Coordinator and Postgres resources
-    Run(controller::Args),
+    Run(controller::ControllerArgs),
     /// Run a router, which keeps EndpointSlices in line with the routes of one Coordinator
-    Router(router::Args),
+    Router(router::RouterRunArgs),
     /// Print the CustomResourceDefinitions as JSON
     Crds {
         /// Print only this definition, instead of a List of all definitions
@@ -75,16 +75,16 @@ enum Definition {
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
-    let args = Args::parse();
+    let args = OperatorArgs::parse();
     let log = tracing_subscriber::fmt().with_max_level(args.log).with_target(false);
     match args.log_format {
         LogFormat::Text => log.init(),
         LogFormat::Json => log.json().init(),
     }
     let outcome = match args.verb {
-        Verb::Run(args) => controller::run(args).await,
-        Verb::Router(args) => router::run(args).await,
-        Verb::Crds { kind } => print_definitions(kind),
+        OperatorCommand::Run(args) => controller::run(args).await,
+        OperatorCommand::Router(args) => router::run(args).await,
+        OperatorCommand::Crds { kind } => print_definitions(kind),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,5 +1,7 @@
 //! Raft consensus and its durable storage, behind a small non-generic API.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! No other crate uses `openraft` types, so its generic code is compiled only here. The network is
 //! an [`api::Transport`] and the disk a [`store::vfs::Vfs`], so the simulator runs the same code as
 //! production.

@@ -1,6 +1,9 @@
 //! Regent's network layer: generated protobuf messages and their conversions, mutual TLS, and the
 //! client library. Authorization and the effects of requests are decided in the core crate.
 //!
+//! The [`client`] and the types that it exposes are a supported API, which `docs/rust.md` defines.
+//! Everything else is internal, and can change in any release.
+//!
 //! # Modules
 //!
 //! - [`pb`]: code generated from `proto/`. [`convert`]: validated conversions to and from the core

@@ -1,6 +1,8 @@
 //! Serves the routes of Regent's services over xDS, so that Envoy and gRPC clients follow a
 //! failover automatically.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! ```text
 //! Routes ─► resources (pure) ─► session (a state machine per stream) ─► serve (tonic)
 //!                 ▲                   ▲

@@ -13,13 +13,14 @@ mod manifests;
 mod manual;
 mod metrics;
 mod reasons;
+mod retired_words;
 mod runbooks;
 mod texts;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Longest file without its tests; STYLE: the models' medians are 90 to 340.
+/// Maximum number of lines in a file, not counting its tests.
 const MAX_LINES: usize = 600;
 const MAX_COLUMNS: usize = 110;
 
@@ -350,7 +351,7 @@ fn every_rule_that_a_comment_cites_is_in_the_protocol() {
     for source in sources() {
         for (at, comment) in comments(&source.text) {
             for word in comment.split(|c: char| !c.is_ascii_alphanumeric() && c != '.') {
-                if is_rule(word) && !protocol.contains(&format!("| {word} |")) {
+                if is_rule(word) && !protocol.contains(&format!("({word}).**")) {
                     found.push(format!("{}:{at} cites {word}", source.path));
                 }
             }

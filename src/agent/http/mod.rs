@@ -8,7 +8,6 @@ mod accept;
 mod check;
 mod metrics;
 mod patroni;
-pub(crate) mod roster;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +25,7 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 
 pub use self::patroni::EndpointSources;
-use crate::http::roster::Roster;
+use crate::roster::Roster;
 use crate::status::{PublishedStatus, StatusPage};
 
 type SharedPage = Arc<Mutex<StatusPage>>;

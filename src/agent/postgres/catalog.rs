@@ -28,7 +28,7 @@ const PROMOTION_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which an unchanged catalog is applied again, to undo manual changes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry delay after the catalog was refused. It is long because a failing
-/// `DROP_TABLES_SQL DATABASE` blocks new sessions for 5 s.
+/// `DROP DATABASE` blocks new sessions for 5 s.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(20);
 
 pub(crate) struct CatalogReconciler {

@@ -13,12 +13,12 @@ use regent_core::verify::VerifyOrder;
 use regent_engine::{DeclaredSettings, ExternalPrimarySource, SourceServer, VerifyTargets};
 use tokio::sync::watch;
 
-use crate::http::roster;
 use crate::postgres::cutover::{CutoverInput, differences};
 use crate::postgres::monitor::health;
 use crate::postgres::site::SiteRole;
 use crate::postgres::steps::StepExecutor;
 use crate::postgres::tasks::{external_primary, slots};
+use crate::roster;
 use crate::server::ManagedPostgres;
 
 /// Sends `value` to a task, but wakes the task only if the value has changed.

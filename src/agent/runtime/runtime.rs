@@ -19,10 +19,10 @@ use tokio::task::JoinSet;
 
 use crate::config::HostConfig;
 use crate::guard::{FencerHandle, FencerNotification, fencer_options};
-use crate::http::roster::Roster;
 use crate::link::{self, LinkIdentity};
 use crate::peer_probe::PeerProbes;
 use crate::report::TaskReport;
+use crate::roster::Roster;
 use crate::runtime::{Agent, CoordinatorLink};
 use crate::server::ManagedServer;
 use crate::start_error::StartError;

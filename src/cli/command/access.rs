@@ -35,7 +35,7 @@ const COMMANDS_BY_PERMISSION: [(Right, &str); 13] = [
 
 /// The verbs of `bindings`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum AccessCommand {
     /// Restrict a certificate's identity to certain services and elections, replacing its previous
     /// restriction (binding)
     #[command(after_help = "\
@@ -138,11 +138,11 @@ fn as_table(bindings: &[v1::Binding]) -> TextTable {
 }
 
 /// Runs a subcommand of `regent bindings`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: AccessCommand) -> CliResult {
     let cluster = open(context, "bindings").await?;
     match verb {
-        Verb::Set(args) => set(context, &cluster, args).await,
-        Verb::List => {
+        AccessCommand::Set(args) => set(context, &cluster, args).await,
+        AccessCommand::List => {
             let request = v1::ListBindingsRequest {};
             let answer = cluster.call("list the bindings", method::LIST_BINDINGS, &request);
             let v1::BindingsResponse { stamp, bindings, .. } = answer.await?;
@@ -153,7 +153,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             );
             Ok(())
         }
-        Verb::Remove { identity } => {
+        AccessCommand::Remove { identity } => {
             let identity = strip_spiffe_prefix(&identity);
             let request = v1::RemoveBindingRequest {
                 request: cluster.next_request_id(),

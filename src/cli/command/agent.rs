@@ -50,9 +50,9 @@ restarted agent takes it over. Send SIGUSR1 before a shutdown of the host: the a
 primary role to another instance, stops PostgreSQL, and exits.
 "
 )]
-pub struct Args {
+pub struct AgentArgs {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    verb: Option<AgentCommand>,
     /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML", required = true)]
     config: Option<PathBuf>,
@@ -70,7 +70,7 @@ pub struct Args {
 
 /// Verbs below `agent`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum AgentCommand {
     /// Create the first data directory of a new service, closed to clients
     Init(InitArgs),
     /// Bring an existing PostgreSQL server under Regent's control (a dry run without --yes)
@@ -96,7 +96,7 @@ Examples:
 ")]
     Release(ReleaseArgs),
     /// Take a base backup with the configured backup program, or list backups
-    Backup(super::agent_backup::Args),
+    Backup(super::agent_backup::AgentBackupArgs),
     /// Allow a local superuser login, to repair a primary that stays closed to clients
     #[command(after_help = "\
 Examples:
@@ -205,13 +205,13 @@ pub struct InitArgs {
 }
 
 /// Runs the agent or one of its subcommands.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: AgentArgs) -> CliResult {
     match args.verb {
-        Some(Verb::Init(args)) => return init(context, args).await,
-        Some(Verb::Adopt(args)) => return adopt(context, args).await,
-        Some(Verb::Release(args)) => return release(context, args).await,
-        Some(Verb::Backup(args)) => return super::agent_backup::run(context, args).await,
-        Some(Verb::Admit(args)) => return admit(context, args).await,
+        Some(AgentCommand::Init(args)) => return init(context, args).await,
+        Some(AgentCommand::Adopt(args)) => return adopt(context, args).await,
+        Some(AgentCommand::Release(args)) => return release(context, args).await,
+        Some(AgentCommand::Backup(args)) => return super::agent_backup::run(context, args).await,
+        Some(AgentCommand::Admit(args)) => return admit(context, args).await,
         None => {}
     }
     let path = args.config.expect("clap asks for it");
@@ -228,7 +228,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
         AgentFile::Other(config) => {
             let (tls, stop) = (load_tls(&config)?, ShutdownSignals::listen()?);
             let telemetry = init_logging(&config, args.log)?;
-            super::config_checks::log_warnings(tls.flaws());
+            super::config_checks::log_warnings(tls.defects());
             return serve(AgentFile::Other(config), tls, stop, telemetry).await;
         }
     };
@@ -258,7 +258,7 @@ fn check_non_postgres_config(
     super::config_checks::fail_on_errors(
         context,
         path,
-        errors.chain(load_tls(config)?.flaws()).collect(),
+        errors.chain(load_tls(config)?.defects()).collect(),
     )?;
     let instance = &config.instance;
     context.out.print(

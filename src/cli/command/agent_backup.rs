@@ -22,7 +22,7 @@ Examples:
   regent agent backup --config agent.toml --list
   regent agent backup --config agent.toml --test                # checks the backup program
 ")]
-pub struct Args {
+pub struct AgentBackupArgs {
     /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
@@ -104,7 +104,7 @@ async fn test_backup_program(context: &CommandContext, config: &AgentConfig) -> 
     Ok(())
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: AgentBackupArgs) -> CliResult {
     let config = super::agent::read_config(&args.config)?;
     if args.test {
         return test_backup_program(context, &config).await;

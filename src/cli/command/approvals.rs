@@ -25,7 +25,7 @@ use crate::render::{approval_request, json, role};
 pub enum VerbOrVote {
     /// A verb that only `approvals` has.
     #[command(flatten)]
-    Verb(Verb),
+    Verb(ApprovalsCommand),
     /// The same as `regent approve`
     Approve(Approve),
     /// The same as `regent deny`
@@ -34,7 +34,7 @@ pub enum VerbOrVote {
 
 /// The verbs of `approvals`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum ApprovalsCommand {
     /// List the approval requests for failovers, takeovers, restores and configuration changes
     List {
         /// List only the requests of this service; default: all services
@@ -100,13 +100,13 @@ pub struct VoteArgs {
 }
 
 /// Runs a subcommand of `regent approvals`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: ApprovalsCommand) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let (service, all, read) = match verb {
-        Verb::List { service, all, read } => (service, all, read),
-        Verb::Show { service } => return show(context, &cluster, &service).await,
-        Verb::Withdraw(args) => return withdraw(context, &cluster, args).await,
-        Verb::Allow { file, reason } => {
+        ApprovalsCommand::List { service, all, read } => (service, all, read),
+        ApprovalsCommand::Show { service } => return show(context, &cluster, &service).await,
+        ApprovalsCommand::Withdraw(args) => return withdraw(context, &cluster, args).await,
+        ApprovalsCommand::Allow { file, reason } => {
             return approve_declaration(context, &cluster, &file, reason).await;
         }
     };

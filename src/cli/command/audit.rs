@@ -23,7 +23,7 @@ use crate::render::{json, progress, text};
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum AuditCommand {
     /// List the records of the audit log
     #[command(after_help = "\
 Examples:
@@ -86,15 +86,15 @@ pub struct Range {
 }
 
 /// Runs a subcommand of `regent audit`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
-    if let Verb::Verify { file: Some(path), from } = &verb {
+pub async fn run(context: &CommandContext, verb: AuditCommand) -> CliResult {
+    if let AuditCommand::Verify { file: Some(path), from } = &verb {
         return verify_file(context, path, *from);
     }
     let cluster = ClusterClient::open(&context.globals)?;
     match verb {
-        Verb::List(range) => list(context, &cluster, range).await,
-        Verb::Verify { from, .. } => verify(context, &cluster, from).await,
-        Verb::Export { from, file } => export(context, &cluster, from, file).await,
+        AuditCommand::List(range) => list(context, &cluster, range).await,
+        AuditCommand::Verify { from, .. } => verify(context, &cluster, from).await,
+        AuditCommand::Export { from, file } => export(context, &cluster, from, file).await,
     }
 }
 

@@ -38,7 +38,7 @@ read, the command still saves the state: it prints a warning, exits with 0, and 
 `audit.complete` to false in the JSON output.
 To verify a backup without changing anything: `regent restore-state --config node.toml --from FILE`.
 ")]
-pub struct Args {
+pub struct BackupArgs {
     /// File to write. An existing file is replaced only with --overwrite
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -57,7 +57,7 @@ pub struct Args {
     pub state_only: bool,
 }
 
-impl Args {
+impl BackupArgs {
     fn path(&self) -> CliResult<PathBuf> {
         match (&self.file, &self.output) {
             (Some(file), OutputOption::Format(_)) => Ok(file.clone()),
@@ -77,7 +77,7 @@ impl Args {
 }
 
 /// Takes the backup and prints a summary.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BackupArgs) -> CliResult {
     let path = &args.path()?;
     if path.exists() && !args.force {
         return Err(CliError::usage(format!("{} already exists", path.display()))

@@ -10,13 +10,13 @@ use crate::error::CliResult;
 /// Options of `completions`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  regent completions bash > /etc/bash_completion.d/regent\n")]
-pub struct Args {
+pub struct CompletionsArgs {
     /// The shell to generate the script for
     #[arg(value_enum)]
     pub shell: Shell,
 }
 
-pub fn run(_context: &CommandContext, args: &Args) -> CliResult {
+pub fn run(_context: &CommandContext, args: &CompletionsArgs) -> CliResult {
     clap_complete::generate(args.shell, &mut Cli::command(), "regent", &mut std::io::stdout());
     Ok(())
 }

@@ -66,7 +66,7 @@ pub(super) fn check_coordinator(config: &NodeConfig, tls: &Tls) -> Vec<TlsDefect
         .chain(receivers)
         .chain(ports)
         .chain(check_directory("data_dir", &config.data_dir))
-        .chain(tls.flaws())
+        .chain(tls.defects())
         .collect()
 }
 
@@ -105,7 +105,7 @@ pub(super) fn check_agent(config: &AgentConfig, tls: &Tls) -> Vec<TlsDefect> {
             &config.http.address,
             &database,
         ))
-        .chain(tls.flaws())
+        .chain(tls.defects())
         .collect()
 }
 

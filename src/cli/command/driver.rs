@@ -12,7 +12,7 @@ use crate::error::{CliError, CliResult};
 
 /// The verbs of `driver`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum DriverCommand {
     /// Test that a driver (a database adapter program) behaves as Regent requires, using three
     /// local database servers
     Check(CheckArgs),
@@ -39,10 +39,10 @@ pub struct CheckArgs {
     command: Vec<String>,
 }
 
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: DriverCommand) -> CliResult {
     match verb {
-        Verb::Check(args) => check(context, args).await,
-        Verb::Valkey => {
+        DriverCommand::Check(args) => check(context, args).await,
+        DriverCommand::Valkey => {
             // This blocks the main thread, which has no other work.
             regent_driver::valkey::serve();
             Ok(())

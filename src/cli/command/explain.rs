@@ -26,13 +26,13 @@ Examples:
   regent explain orders
   regent explain orders -o json | jq .report
 ")]
-pub struct Args {
+pub struct ExplainArgs {
     /// Name of the service
     pub service: String,
 }
 
 /// Runs `regent explain`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: ExplainArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let answer = tokio::select! {
         answer = fetch(&cluster, &args.service) => answer?,

@@ -41,7 +41,7 @@ servers the names of the instances.
 Examples:
   regent haproxy-sync orders --socket /run/haproxy/admin.sock
 ")]
-pub struct Args {
+pub struct HaproxySyncArgs {
     /// Name of the service
     pub service: String,
     /// Path of HAProxy's stats socket, which must be configured with `level admin`
@@ -56,7 +56,7 @@ pub struct Args {
 }
 
 /// Runs `regent haproxy-sync` until it receives a stop signal.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: HaproxySyncArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let mut stop = crate::context::ShutdownSignals::listen()?;
     let backend = args.backend.unwrap_or_else(|| match args.service.parse() {

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum InstancesCommand {
     /// Add an instance to a service
     #[command(after_help = "\
 Examples:
@@ -105,10 +105,10 @@ pub struct AddInstanceArgs {
 }
 
 /// Runs a subcommand of `regent instances`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: InstancesCommand) -> CliResult {
     match verb {
-        Verb::Add(args) => add(context, args).await,
-        Verb::Remove { instance, yes: false, .. } => {
+        InstancesCommand::Add(args) => add(context, args).await,
+        InstancesCommand::Remove { instance, yes: false, .. } => {
             Err(CliError::usage(format!("{instance} was not removed"))
                 .because(
                     "the removal needs confirmation, because Regent will no longer maintain this \
@@ -116,8 +116,10 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
                 )
                 .hint("add --yes to confirm"))
         }
-        Verb::Remove { service, instance, .. } => remove(context, &service, &instance).await,
-        Verb::Replace { instance, yes: false, .. } => {
+        InstancesCommand::Remove { service, instance, .. } => {
+            remove(context, &service, &instance).await
+        }
+        InstancesCommand::Replace { instance, yes: false, .. } => {
             Err(CliError::usage(format!("{instance} was not replaced"))
                 .because(
                     "the replacement needs confirmation, because acknowledged commits may be lost \
@@ -125,7 +127,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
                 )
                 .hint("make sure that the old host can never come back, and add --yes"))
         }
-        Verb::Replace { service, instance, address, reason, .. } => {
+        InstancesCommand::Replace { service, instance, address, reason, .. } => {
             replace(context, &service, &instance, address, reason).await
         }
     }

@@ -13,7 +13,7 @@ use crate::reference;
 
 /// The hidden verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum InternalCommand {
     /// Print the command-line reference as Markdown
     CliDocs,
     /// Write a manual page for every command
@@ -31,12 +31,14 @@ pub enum Verb {
     },
 }
 
-pub fn run(_context: &CommandContext, verb: &Verb) -> CliResult {
+pub fn run(_context: &CommandContext, verb: &InternalCommand) -> CliResult {
     match verb {
-        Verb::CliDocs => print!("{}", reference::markdown()),
-        Verb::Man { dir } => clap_mangen::generate_to(indent_examples(Cli::command()), dir)
-            .or_usage(|| format!("cannot write to {}", dir.display()))?,
-        Verb::Install { dir, .. } => {
+        InternalCommand::CliDocs => print!("{}", reference::markdown()),
+        InternalCommand::Man { dir } => {
+            clap_mangen::generate_to(indent_examples(Cli::command()), dir)
+                .or_usage(|| format!("cannot write to {}", dir.display()))?
+        }
+        InternalCommand::Install { dir, .. } => {
             install(dir).or_usage(|| format!("cannot write to {}", dir.display()))?;
         }
     }
@@ -44,7 +46,10 @@ pub fn run(_context: &CommandContext, verb: &Verb) -> CliResult {
 }
 
 /// Runs an internal command, and then waits for SIGTERM.
-pub(crate) async fn run_and_wait_for_signal(context: &CommandContext, verb: &Verb) -> CliResult {
+pub(crate) async fn run_and_wait_for_signal(
+    context: &CommandContext,
+    verb: &InternalCommand,
+) -> CliResult {
     // Install the handler first, because PID 1 in a container loses any signal that arrives before
     // it has a handler.
     let mut stop = ShutdownSignals::listen()?;

@@ -24,7 +24,7 @@ const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum MembersCommand {
     /// List the coordinators
     List,
     /// Assign an ID to a new coordinator, which joins as a non-voting learner
@@ -137,12 +137,12 @@ pub struct AddMemberArgs {
     pub label: String,
 }
 
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: MembersCommand) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     match verb {
-        Verb::List => list(context, &cluster).await,
-        Verb::Add(add) => self::add(context, &cluster, add).await,
-        Verb::Promote { node, replaces } => {
+        MembersCommand::List => list(context, &cluster).await,
+        MembersCommand::Add(add) => self::add(context, &cluster, add).await,
+        MembersCommand::Promote { node, replaces } => {
             if replaces > 0 {
                 crate::level::require_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
@@ -153,7 +153,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             context.out.print(value, || format!("coordinator {node} is now a voter"));
             Ok(())
         }
-        Verb::Remove { node } => {
+        MembersCommand::Remove { node } => {
             let what = format!("remove coordinator {node}");
             let request = v1::RemoveMemberRequest { node };
             let answer = cluster.call_once(&what, method::REMOVE_MEMBER, &request).await?;
@@ -163,7 +163,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             });
             Ok(())
         }
-        Verb::TransferLeader { to } => {
+        MembersCommand::TransferLeader { to } => {
             let request = v1::TransferLeaderRequest { to };
             let answer = cluster
                 .call_once("transfer the leadership", method::TRANSFER_LEADER, &request)
@@ -173,7 +173,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             context.out.print(value, || format!("coordinator {leader} is now the leader"));
             Ok(())
         }
-        Verb::SetTiming(to) => set_timing(context, &cluster, to.timing()?).await,
+        MembersCommand::SetTiming(to) => set_timing(context, &cluster, to.timing()?).await,
     }
 }
 

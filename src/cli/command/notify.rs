@@ -22,7 +22,7 @@ const ADD_RECEIVER_HINT: &str = "add [[notify.receivers]] to the configuration f
 
 /// The verbs of `notify`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum NotifyCommand {
     /// Send a test alert, and then its resolution, from every coordinator to the notification
     /// receivers
     Test {
@@ -34,11 +34,11 @@ pub enum Verb {
 }
 
 /// Runs a subcommand of `regent notify`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: NotifyCommand) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     match verb {
-        Verb::Test { receiver } => test(context, &cluster, receiver).await,
-        Verb::Status => status(context, &cluster).await,
+        NotifyCommand::Test { receiver } => test(context, &cluster, receiver).await,
+        NotifyCommand::Status => status(context, &cluster).await,
     }
 }
 

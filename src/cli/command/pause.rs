@@ -31,7 +31,7 @@ const MAX_REPORT_AGE_MS: u64 = 3_000;
 /// Options of `pause` and `resume`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = super::windows::COMPARISON_HELP)]
-pub struct Args {
+pub struct PauseArgs {
     /// Name of the service
     pub service: String,
     /// Reason for this action, which is recorded in the audit log
@@ -185,7 +185,10 @@ async fn await_fencer(
 
 /// Runs `regent pause`. The pause takes effect whatever the fencer does, so the fencer's state can
 /// cause a warning but never an error.
-pub async fn pause(context: &CommandContext, Args { service, reason }: Args) -> CliResult {
+pub async fn pause(
+    context: &CommandContext,
+    PauseArgs { service, reason }: PauseArgs,
+) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let request =
         v1::PauseRequest { request: cluster.next_request_id(), service: service.clone(), reason };
@@ -211,7 +214,10 @@ pub async fn pause(context: &CommandContext, Args { service, reason }: Args) -> 
 }
 
 /// Runs `regent resume`.
-pub async fn resume(context: &CommandContext, Args { service, reason }: Args) -> CliResult {
+pub async fn resume(
+    context: &CommandContext,
+    PauseArgs { service, reason }: PauseArgs,
+) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let request =
         v1::ResumeRequest { request: cluster.next_request_id(), service: service.clone(), reason };

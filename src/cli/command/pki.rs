@@ -1,7 +1,7 @@
 //! `regent pki`: a small certificate authority (CA) kept in a directory, for clusters that have no
 //! other CA.
 //!
-//! Only `rotate check_bundle_rollout` requires a running cluster. The CA's private key never leaves
+//! Only `rotate check` requires a running cluster. The CA's private key never leaves
 //! the directory; processes receive only their own certificates and keys, and the CA bundle.
 
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const COPY_BUNDLE_HINT: &str =
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum PkiCommand {
     /// Create a certificate authority (CA)
     #[command(after_help = "\
 Example: create a CA, and certificates for three coordinators and one administrator
@@ -122,9 +122,9 @@ fn parse_role(text: &str) -> Result<AccessRole, String> {
 }
 
 /// Runs a subcommand of `regent pki`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: PkiCommand) -> CliResult {
     match verb {
-        Verb::Init { dir, days, force } => {
+        PkiCommand::Init { dir, days, force } => {
             let Some(trust) = &context.globals.trust_domain else {
                 return Err(CliError::usage(
                     "cannot create a certificate authority without a trust domain",
@@ -139,14 +139,14 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             print_issued(context, &made);
             Ok(())
         }
-        Verb::Issue { role, name, dir, name_also, days, force } => {
+        PkiCommand::Issue { role, name, dir, name_also, days, force } => {
             let what = format!("cannot issue a certificate for {role}/{name}");
             let request = pki::CertificateRequest { role, name, names: name_also, days, force };
             let made = pki::issue(&dir, &request).map_err(|error| to_cli_error(&what, error))?;
             print_issued(context, &made);
             Ok(())
         }
-        Verb::Rotate { step, dir } => {
+        PkiCommand::Rotate { step, dir } => {
             let step = match step {
                 RotationStep::Begin => pki::CaRotationStep::Begin,
                 RotationStep::Switch => pki::CaRotationStep::Switch,
@@ -171,7 +171,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             );
             Ok(())
         }
-        Verb::Show { file } => show(context, file),
+        PkiCommand::Show { file } => show(context, file),
     }
 }
 

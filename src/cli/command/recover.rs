@@ -27,7 +27,7 @@ one with the highest revision (compare their dry runs). Changes that only the lo
 are lost. The command is refused while another former voter responds, unless you list that voter in
 --although-reachable. No new lease is granted until all earlier leases have expired.
 ")]
-pub struct Args {
+pub struct RecoverArgs {
     /// Configuration file of the surviving coordinator, which must be stopped
     #[arg(long, value_name = "NODE.TOML")]
     pub config: PathBuf,
@@ -53,7 +53,7 @@ pub struct Args {
 }
 
 /// Shows the effect of the recovery, and performs it if `--yes` is given.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: RecoverArgs) -> CliResult {
     let options = RecoverOptions {
         config: load_coordinator_config(&args.config)?,
         although_reachable: args.although_reachable.into_iter().map(NodeId).collect(),

@@ -16,7 +16,7 @@ use crate::render::text;
 
 /// The verbs of `slo`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum RecoveryCommand {
     /// Show availability, error budget and the last drill; with a service name, also list its
     /// outages
     Report {
@@ -60,11 +60,13 @@ fn ppm_to_percent(ppm: u32) -> f64 {
 }
 
 /// Runs a subcommand of `regent slo`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: RecoveryCommand) -> CliResult {
     let cluster = connect_for_drills(context, "recovery").await?;
     match verb {
-        Verb::Report { service, days } => report(context, &cluster, &service, days).await,
-        Verb::SetTargets { tier, rto, rpo, availability, max_drill_age } => {
+        RecoveryCommand::Report { service, days } => {
+            report(context, &cluster, &service, days).await
+        }
+        RecoveryCommand::SetTargets { tier, rto, rpo, availability, max_drill_age } => {
             let recovery = Some(v1::RecoveryTargets { rto_ms: rto, rpo_ms: rpo });
             let targets = v1::TierTargets {
                 tier,

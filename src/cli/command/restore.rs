@@ -38,7 +38,7 @@ all earlier leases have expired. If clients now use a longer TTL than any in the
 with --hold-grants. If the cluster may have been restored or recovered since the backup was taken,
 specify the highest generation that it reached with --above-incarnation.
 ")]
-pub struct Args {
+pub struct RestoreCoordinatorsArgs {
     /// Configuration file of the first coordinator of the new cluster. Its data directory must be
     /// empty
     #[arg(long, value_name = "NODE.TOML")]
@@ -73,7 +73,7 @@ pub struct Args {
 }
 
 /// Verifies the backup, and writes the data directory if `--yes` is given.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: RestoreCoordinatorsArgs) -> CliResult {
     let options = RestoreOptions {
         backup: args.from.clone(),
         config: load_coordinator_config(&args.config)?,

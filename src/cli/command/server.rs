@@ -38,7 +38,7 @@ A small configuration:
 On SIGTERM, the coordinator hands over the leadership, finishes the work in progress, and exits.
 A second SIGTERM stops it immediately.
 ")]
-pub struct Args {
+pub struct ServerArgs {
     /// The coordinator's configuration file
     #[arg(long, value_name = "NODE.TOML")]
     pub config: PathBuf,
@@ -59,7 +59,7 @@ pub struct Args {
     pub log: Option<String>,
 }
 
-impl Args {
+impl ServerArgs {
     /// Loads the configuration file and applies the command line overrides.
     fn resolve(&self) -> CliResult<NodeConfig> {
         let mut config = load_coordinator_config(&self.config)?;
@@ -78,7 +78,7 @@ impl Args {
 }
 
 /// Runs the coordinator, or only validates its configuration if `--check` is given.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: ServerArgs) -> CliResult {
     let config = args.resolve()?;
     if args.check {
         return check(context, &args, &config);
@@ -106,7 +106,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     outcome.map_err(to_cli_error)
 }
 
-fn telemetry_config(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
+fn telemetry_config(args: &ServerArgs, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
     let level = match verbose {
         0 => format!("{:?}", config.log.level).to_lowercase(),
         1 => "debug".to_owned(),
@@ -122,7 +122,7 @@ fn telemetry_config(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryC
     }
 }
 
-fn check(context: &CommandContext, args: &Args, config: &NodeConfig) -> CliResult {
+fn check(context: &CommandContext, args: &ServerArgs, config: &NodeConfig) -> CliResult {
     let tls = load_tls(config).map_err(|error| match error {
         RunError::WrongCertificate { found, node, .. } => {
             CliError::usage("the certificate does not belong to this coordinator")

@@ -30,7 +30,7 @@ use crate::render::{OutputFormat, json, role, text};
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum ServicesCommand {
     /// Create or change a service from its declaration (a TOML file)
     #[command(after_help = "\
 Examples:
@@ -88,12 +88,12 @@ the line, the key and how to fix it.
 }
 
 /// Runs a subcommand of `regent services`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: ServicesCommand) -> CliResult {
     match verb {
-        Verb::Apply(args) => apply(context, args).await,
-        Verb::List { read } => list(context, read).await,
-        Verb::Show { name, read } => show(context, name, read).await,
-        Verb::Delete { name, yes: false, .. } => {
+        ServicesCommand::Apply(args) => apply(context, args).await,
+        ServicesCommand::List { read } => list(context, read).await,
+        ServicesCommand::Show { name, read } => show(context, name, read).await,
+        ServicesCommand::Delete { name, yes: false, .. } => {
             Err(CliError::usage(format!("service {name:?} was not deleted"))
                 .because(
                     "the deletion needs confirmation, because Regent will no longer monitor the \
@@ -101,10 +101,12 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
                 )
                 .hint("add --yes to confirm"))
         }
-        Verb::Delete { name, expect_revision, .. } => delete(context, name, expect_revision).await,
-        Verb::Watch { name } => watch(context, name).await,
-        Verb::Release { name, reason } => lift_quarantine(context, name, reason).await,
-        Verb::Template => {
+        ServicesCommand::Delete { name, expect_revision, .. } => {
+            delete(context, name, expect_revision).await
+        }
+        ServicesCommand::Watch { name } => watch(context, name).await,
+        ServicesCommand::Release { name, reason } => lift_quarantine(context, name, reason).await,
+        ServicesCommand::Template => {
             print!("{}", declare::TEMPLATE);
             Ok(())
         }

@@ -25,7 +25,7 @@ All the failures that you specify happen at the same time. The times in the outp
 from the moment when the leading coordinator detects them.
 ")]
 #[command(group = clap::ArgGroup::new("faults").required(true).multiple(true))]
-pub struct Args {
+pub struct SimulateArgs {
     /// The service; default: all affected services
     #[arg(default_value = "", hide_default_value = true)]
     service: String,
@@ -55,7 +55,7 @@ fn parse_lag(text: &str) -> Result<(String, u64), String> {
 }
 
 /// Runs `regent simulate`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: SimulateArgs) -> CliResult {
     let cluster = connect_for_drills(context, "simulate").await?;
     let zones = args.zone_down.iter().map(|it| it.split_once('/').unwrap_or(("", it)));
     let areas = zones.chain(args.region_down.iter().map(|it| (it.as_str(), "")));
@@ -66,7 +66,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
             host: String::new(),
         })
         .collect();
-    let Args { service, kill, crash, lag, .. } = args;
+    let SimulateArgs { service, kill, crash, lag, .. } = args;
     let request = v1::SimulateRequest {
         service,
         kill,

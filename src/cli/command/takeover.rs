@@ -31,7 +31,7 @@ Examples:
   regent takeover orders --prepare --reason 'move from Patroni'   # request approval in advance
   regent takeover orders --reason 'move from Patroni'             # after the source has stopped
 ")]
-pub struct Args {
+pub struct TakeoverArgs {
     /// The service
     service: String,
     /// Reason, which is recorded in the audit log
@@ -47,8 +47,8 @@ pub struct Args {
 }
 
 /// Runs `regent takeover`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
-    let Args { service, reason, prepare, within } = args;
+pub async fn run(context: &CommandContext, args: TakeoverArgs) -> CliResult {
+    let TakeoverArgs { service, reason, prepare, within } = args;
     let cluster = ClusterClient::open(&context.globals)?;
     require_level(&cluster, "regent takeover", DISASTER_RECOVERY_LEVEL).await?;
     let request = v1::TakeOverSourceRequest {

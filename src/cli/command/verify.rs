@@ -35,7 +35,7 @@ Examples:
 The exit code is 0 only if all data was compared and is identical on all instances. Clients can
 keep writing during the verification. To stop it, run `regent operations abort`.
 ")]
-pub struct Args {
+pub struct VerifyArgs {
     /// Name of a service, or of an active-active pair of sites
     service: String,
     /// Also check tables and indexes for damage, with amcheck
@@ -57,7 +57,7 @@ pub struct Args {
 }
 
 /// Runs `regent verify`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: VerifyArgs) -> CliResult {
     let (cluster, service) = (ClusterClient::open(&context.globals)?, &args.service);
     require_level(&cluster, "a verification", VERIFY_LEVEL).await?;
     let mut now = match args.show {
@@ -98,7 +98,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     }
 }
 
-async fn begin(cluster: &ClusterClient, args: &Args) -> CliResult<v1::Verification> {
+async fn begin(cluster: &ClusterClient, args: &VerifyArgs) -> CliResult<v1::Verification> {
     let request = v1::BeginVerificationRequest {
         request: cluster.next_request_id(),
         service: args.service.clone(),

@@ -47,7 +47,7 @@ Examples:
   regent wait orders --within 1h   # allow time to clone a new standby
 ")]
 #[command(group = clap::ArgGroup::new("stop").args(["can_stop", "can_reboot"]))]
-pub struct Args {
+pub struct WaitArgs {
     /// Services to wait for, in addition to the coordinators
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -67,7 +67,7 @@ pub struct Args {
 }
 
 /// Runs `regent wait`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: WaitArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let target = match (&args.can_stop, &args.services[..]) {
         (None, _) => args.can_reboot.as_deref().map(stop::StopTarget::Host),

@@ -30,7 +30,7 @@ How pause, freeze and maintenance differ:
 /// The verbs of `freeze` and of `maintenance`.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = COMPARISON_HELP)]
-pub enum Verb {
+pub enum WindowsCommand {
     /// Add a one-time or weekly time window
     Add(Box<AddWindowArgs>),
     /// List the current and future windows
@@ -148,20 +148,20 @@ pub fn managing_command(window: &v1::Window) -> &'static str {
 }
 
 /// Runs a subcommand of `regent freeze` or `regent maintenance`, as selected by `kind`.
-pub async fn run(context: &CommandContext, kind: &str, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, kind: &str, verb: WindowsCommand) -> CliResult {
     let windows = match verb {
-        Verb::Add(args) => {
+        WindowsCommand::Add(args) => {
             if let Some(warning) = instant::unknown_zone_warning(args.time_zone.as_deref()) {
                 context.out.note(&warning);
             }
             return add(context, args.into_spec(kind)?).await;
         }
-        Verb::List { all } => {
+        WindowsCommand::List { all } => {
             let mut windows = list(&connect_for_drills(context, kind).await?, None).await?;
             windows.retain(|it| managing_command(it) == kind && (all || it.next.is_some()));
             windows
         }
-        Verb::Remove { id, reason } => {
+        WindowsCommand::Remove { id, reason } => {
             let cluster = connect_for_drills(context, kind).await?;
             if !list(&cluster, None)
                 .await?

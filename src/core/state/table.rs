@@ -119,11 +119,11 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for RowTable<K, V> {
 }
 
 /// Declares the tables of the replicated state. Each line gives a table's number, the name of its
-/// getter on `State` and `Tables`, the name of its setter on `Draft`, and its key and row types.
+/// getter on `State` and `Tables`, the name of its setter on `Transaction`, and its key and row types.
 macro_rules! tables {
     ($($(#[$doc:meta])* $number:literal $name:ident, $write:ident: $key:ty => $row:ty;)*) => {
         /// All tables of the replicated state. Handlers get read-only access, and write through a
-        /// [`Draft`].
+        /// [`Transaction`].
         #[derive(Clone, Debug, Default, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
         #[cbor(map)]
         pub(super) struct Tables {

@@ -113,7 +113,7 @@ pub const CUTOVER_ROLLBACK_STANDBYS_LEVEL: u32 = 15;
 /// limits that the policy sets.
 pub const LOSS_BOUND_MESSAGE_LEVEL: u32 = 16;
 
-/// First feature level at which the replicated state contains `Annex` rows, and standbys stream
+/// First feature level at which the replicated state contains `ServiceExtras` rows, and standbys stream
 /// under tagged names, as the replication stream identity rule (D18) requires.
 pub const SERVICE_EXTRAS_LEVEL: u32 = 17;
 

@@ -29,7 +29,7 @@ impl Error {
         Self::Other(format!("cannot {verb} {}: {error}", path.display()))
     }
 
-    /// Returns the first word of the server's error reply, such as `BUSY_INTERVAL`, or `None` for
+    /// Returns the first word of the server's error reply, such as `BUSY`, or `None` for
     /// other errors.
     pub fn code(&self) -> Option<&str> {
         let Self::Reply { reply, .. } = self else { return None };

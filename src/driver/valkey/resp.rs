@@ -17,7 +17,7 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketType};
 
 use super::error::{Error, Result};
 
-/// Maximum size of a reply. The largest expected reply is `CLIENT_OCTET LIST`, with about 500 bytes
+/// Maximum size of a reply. The largest expected reply is `CLIENT LIST`, with about 500 bytes
 /// per client.
 const MAX_REPLY_BYTES: u64 = 64 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -53,7 +53,7 @@ pub fn admit(server: &ValkeyServer, connection: &mut RespConnection, open: bool)
         return connection.config_set("port", &server.hello.port.to_string());
     }
     connection.config_set("port", "0")?;
-    // Existing sessions survive the closing of the port, so kill them. `CLIENT_OCTET PAUSE` would
+    // Existing sessions survive the closing of the port, so kill them. `CLIENT PAUSE` would
     // only delay their writes.
     for kind in ["normal", "pubsub"] {
         connection.run(&["CLIENT", "KILL", "TYPE", kind])?;

@@ -16,7 +16,7 @@ use super::server::ValkeyServer;
 use crate::wire::ServerStartCommand;
 
 /// Setting that makes a standby require more replicas than it can have, so that it refuses writes
-/// even after `REPLICAOF DENIED_ATTRIBUTES ONE`.
+/// even after `REPLICAOF NO ONE`.
 pub const WRITE_GUARD: (&str, &str) = ("min-replicas-to-write", "99");
 
 /// Default server settings that the user's configuration file may override.

@@ -56,11 +56,11 @@ impl ServerSettings for Postgres {
     async fn review(&self, anew: bool) -> Result<ConfigReview, DiskError>;
     async fn judge_settings(
         &self,
-        wanted: &DeclaredSettings,
+        declared: &DeclaredSettings,
     ) -> Result<Vec<(String, String)>, DiskError>;
     async fn declare(
         &self,
-        wanted: DeclaredSettings,
+        declared: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError>;
     async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError>;

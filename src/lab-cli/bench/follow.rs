@@ -42,7 +42,7 @@ Example:
 
 --clients is the number of services, with three instances each. They stay declared afterwards.
 ")]
-pub struct Args {
+pub struct BenchFollowArgs {
     #[command(flatten)]
     pub common: CommonArgs,
     /// Time between two test changes that the benchmark makes
@@ -67,7 +67,7 @@ async fn declare(client: &Client, at: usize, version: u64) -> CliResult {
     applied.map(drop).map_err(|error| error_from_call("declare a service", &error))
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchFollowArgs) -> CliResult {
     let common = &args.common;
     let target = BenchTarget::open(context, common).await?;
     let Some(lab) = &target.lab else {

@@ -20,7 +20,7 @@ use crate::render::progress;
 Example:
   regent bench keepalive --dir /tmp/lab --clients 100000 --ttl 10s --seconds 600 -o json
 ")]
-pub struct Args {
+pub struct BenchKeepaliveArgs {
     #[command(flatten)]
     pub common: CommonArgs,
     /// Time after which a client's session expires unless it is renewed
@@ -37,7 +37,7 @@ pub struct Args {
     pub abandon: bool,
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchKeepaliveArgs) -> CliResult {
     let common = &args.common;
     let target = BenchTarget::open(context, common).await?;
     let interval = args.renew_interval.unwrap_or(args.ttl * 3 / 10);

@@ -70,7 +70,7 @@ Example:
   regent lab up --dir /tmp/lab --nodes-only
   regent bench leader --dir /tmp/lab --rounds 20 --fault kill -o json
 ")]
-pub struct Args {
+pub struct BenchLeaderArgs {
     /// Directory of a test cluster from `regent lab up`; the benchmark kills and restarts its
     /// processes
     #[arg(long, value_name = "DIR")]
@@ -149,7 +149,7 @@ impl WriteTracker {
     }
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchLeaderArgs) -> CliResult {
     let common = CommonArgs {
         clients: 0,
         seconds: 0,

@@ -27,25 +27,25 @@ use crate::error::CliResult;
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum BenchCommand {
     /// Measure the coordinators' write throughput: each client updates its own value
     Proclaim(CommonArgs),
     /// Measure the coordinators' throughput for strongly consistent (linearizable) reads
     Read(CommonArgs),
     /// Measure how the coordinators handle lease renewals, with one session per client
-    Keepalive(keepalive::Args),
+    Keepalive(keepalive::BenchKeepaliveArgs),
     /// Measure how long a change takes to reach all clients that have subscribed to it
-    Watch(watch::Args),
+    Watch(watch::BenchWatchArgs),
     /// Measure how long the loss of the leading coordinator blocks requests, in a test cluster
-    Leader(leader::Args),
+    Leader(leader::BenchLeaderArgs),
     /// Measure notification delay and coordinator load when clients watch many services
-    Follow(follow::Args),
+    Follow(follow::BenchFollowArgs),
     /// Measure coordinator load and failover time with many simulated services
-    Fleet(fleet::Args),
+    Fleet(fleet::BenchFleetArgs),
     /// Measure how fast a proxy or subscribed clients find a new primary, in a test cluster
-    Routes(routes::Args),
+    Routes(routes::BenchRoutesArgs),
     /// Measure the time from losing the primary to the next commit, in a test cluster
-    Failover(failover::Args),
+    Failover(failover::BenchFailoverArgs),
 }
 
 /// Options that all have.
@@ -84,16 +84,16 @@ impl CommonArgs {
 }
 
 /// Runs the selected benchmark.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: BenchCommand) -> CliResult {
     match verb {
-        Verb::Proclaim(common) => proclaim::run(context, common).await,
-        Verb::Read(common) => read::run(context, common).await,
-        Verb::Keepalive(args) => keepalive::run(context, args).await,
-        Verb::Watch(args) => watch::run(context, args).await,
-        Verb::Leader(args) => leader::run(context, args).await,
-        Verb::Follow(args) => follow::run(context, args).await,
-        Verb::Fleet(args) => fleet::run(context, args).await,
-        Verb::Routes(args) => routes::run(context, args).await,
-        Verb::Failover(args) => failover::run(context, args).await,
+        BenchCommand::Proclaim(common) => proclaim::run(context, common).await,
+        BenchCommand::Read(common) => read::run(context, common).await,
+        BenchCommand::Keepalive(args) => keepalive::run(context, args).await,
+        BenchCommand::Watch(args) => watch::run(context, args).await,
+        BenchCommand::Leader(args) => leader::run(context, args).await,
+        BenchCommand::Follow(args) => follow::run(context, args).await,
+        BenchCommand::Fleet(args) => fleet::run(context, args).await,
+        BenchCommand::Routes(args) => routes::run(context, args).await,
+        BenchCommand::Failover(args) => failover::run(context, args).await,
     }
 }

@@ -23,7 +23,7 @@ use crate::render::progress;
 
 /// Options of `bench watch`.
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct BenchWatchArgs {
     #[command(flatten)]
     pub common: CommonArgs,
     /// Time between two test changes that the benchmark makes
@@ -48,7 +48,7 @@ struct WatchRound {
 }
 
 /// Runs the watch benchmark and prints its report.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchWatchArgs) -> CliResult {
     let common = &args.common;
     let watchers = common.clients;
     let target = BenchTarget::open(context, common).await?;

@@ -31,7 +31,7 @@ primary is back as a standby.
 Everything runs on this machine, in a temporary directory, and is removed afterwards.
 Exit code 0 means that every check passed; with PostgreSQL, that no acknowledged row was lost.
 ")]
-pub struct Args {
+pub struct DemoArgs {
     /// Working directory [default: a new temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
@@ -49,7 +49,7 @@ pub struct Args {
 }
 
 /// Runs the selected demo, and cleans up afterwards even if the demo fails or is interrupted.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: DemoArgs) -> CliResult {
     let dir = choose_lab_dir(args.dir)?;
     let mut stop = ShutdownSignals::listen()?;
     let timeline = Arc::new(DemoTimeline::new(context.out));
@@ -67,7 +67,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
 /// web console, because this crate does not depend on the console.
 pub async fn run_with_console<Serving: Future<Output = CliResult>>(
     context: &CommandContext,
-    args: Args,
+    args: DemoArgs,
     serve: impl FnOnce(Playground) -> Serving,
 ) -> CliResult {
     let (dir, mut stop) = (choose_lab_dir(args.dir)?, ShutdownSignals::listen()?);

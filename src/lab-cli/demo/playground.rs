@@ -163,7 +163,7 @@ impl Playground {
         }))
     }
 
-    /// Applies the action `kill_hosts`, `start`, `cut` or `heal` to a host, a zone, a region or
+    /// Applies the action `kill`, `start`, `cut` or `heal` to a host, a zone, a region or
     /// `all`. This call blocks.
     pub fn apply_action(&self, action: &str, target: &str) -> CliResult {
         let mut cut_zones = self.partitioned_zones.lock();

@@ -22,7 +22,7 @@ A machine is an instance (`pg1`), a coordinator (`node-1`), or `client`, where t
 A zone (`a`) means all of its machines, which can still reach each other. Earlier partitions stay
 in place until `regent lab heal` removes them all.
 ")]
-pub struct Args {
+pub struct LabCutArgs {
     /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
@@ -38,7 +38,7 @@ pub struct Args {
 }
 
 /// Creates the network partition, and prints the affected links.
-pub fn run(context: &CommandContext, args: Args) -> CliResult {
+pub fn run(context: &CommandContext, args: LabCutArgs) -> CliResult {
     let what = "cannot create the network partition";
     let lab = open(&args.dir)?;
     let network = lab.network.as_ref().ok_or(NetworkError::None);

@@ -36,7 +36,7 @@ pub const NO_HAPROXY_NOTE: &str = "HAProxy is not installed, so clients connect 
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum LabCommand {
     /// Create and start a test cluster (a lab) with coordinators, PostgreSQL instances and agents
     #[command(after_help = "\
 Examples:
@@ -64,9 +64,9 @@ Examples:
 ")]
     Exec(LabExecArgs),
     /// Create a network partition between machines (needs `lab up --network`)
-    Cut(cut::Args),
+    Cut(cut::LabCutArgs),
     /// Add latency or packet loss to a machine's network (needs `lab up --network`)
-    Slow(slow::Args),
+    Slow(slow::LabSlowArgs),
     /// Undo `lab cut`, restart or resume processes, and wait until the test cluster is healthy
     Heal(LabDirArgs),
     /// Stop the test cluster's processes and remove its directory
@@ -241,17 +241,17 @@ pub enum LabIdentity {
 /// because this crate does not know those commands.
 pub async fn run(
     context: &CommandContext,
-    verb: Verb,
+    verb: LabCommand,
     exec: for<'c> fn(&'c CommandContext, LabExecArgs) -> BoxFuture<'c, CliResult>,
 ) -> CliResult {
     match verb {
-        Verb::Up(args) => up(context, args).await,
-        Verb::Status(args) => status(context, args).await,
-        Verb::Exec(args) => exec(context, args).await,
-        Verb::Cut(args) => cut::run(context, args),
-        Verb::Slow(args) => slow::run(context, args),
-        Verb::Heal(args) => heal(context, args).await,
-        Verb::Down(args) => down(context, args).await,
+        LabCommand::Up(args) => up(context, args).await,
+        LabCommand::Status(args) => status(context, args).await,
+        LabCommand::Exec(args) => exec(context, args).await,
+        LabCommand::Cut(args) => cut::run(context, args),
+        LabCommand::Slow(args) => slow::run(context, args),
+        LabCommand::Heal(args) => heal(context, args).await,
+        LabCommand::Down(args) => down(context, args).await,
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use regent_core::id::ServiceName;
 use regent_lab::Lab;
-use regent_rpc::client::{Client, ClientOptions, Wanted};
+use regent_rpc::client::{Client, ClientOptions, RoleChangeRequest};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
 use regent_rpc::tls::{Tls, TlsFiles};
@@ -63,7 +63,8 @@ impl LabOperator {
     /// The request is refused, or no coordinator responds.
     pub async fn switchover(&self, region: Option<&str>, reason: &str) -> CliResult {
         let service = self.service.clone();
-        let request = Wanted { service, to: None, reason: reason.to_owned(), seen: None };
+        let request =
+            RoleChangeRequest { service, to: None, reason: reason.to_owned(), seen: None };
         let asked = self.client.switchover_to_region(&request, region.unwrap_or_default()).await;
         asked.map(|_| ()).map_err(|error| error_from_call("switch over", &error))
     }

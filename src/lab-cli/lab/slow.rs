@@ -23,7 +23,7 @@ A machine is an instance (`pg1`), a coordinator (`node-1`), or `client`, where t
 A zone (`a`) means all of its machines. Between two slow machines, the delays add up. Without
 options, the command removes the delay and the loss. It needs the Debian package vde2.
 ")]
-pub struct Args {
+pub struct LabSlowArgs {
     /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
@@ -39,7 +39,7 @@ pub struct Args {
 }
 
 /// Applies the latency and packet loss, and prints the affected machines.
-pub fn run(context: &CommandContext, args: Args) -> CliResult {
+pub fn run(context: &CommandContext, args: LabSlowArgs) -> CliResult {
     if !(0.0..=100.0).contains(&args.loss) {
         return Err(CliError::usage(format!(
             "--loss {} is not a percentage between 0 and 100",

@@ -33,7 +33,7 @@ The test needs an admin certificate. It creates elections under `selftest/` and 
 With --service it also writes to two tables of that service, and switches its primary over.
 Exit codes: 0 passed, 1 violation or inconclusive run, 2 bad input, 3 no coordinator reachable.
 ")]
-pub struct Args {
+pub struct SelftestArgs {
     /// Also test this disposable service, which must have `selftest` in its `policy.tags`
     #[arg(long)]
     service: Option<String>,
@@ -61,7 +61,7 @@ pub struct Args {
 }
 
 /// Runs the selftest, checks the recorded requests, and writes an HTML report.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: SelftestArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let (dir, epochs) = runner::run(context, &cluster, &args).await?;
     let origin = ReportOrigin::fetch(&cluster).await;

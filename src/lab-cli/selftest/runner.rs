@@ -13,7 +13,7 @@ use regent_report::timeline::EpochNames;
 use regent_report::{Floors, Hit, Run, Sighting};
 use regent_rpc::clock::{Clock as _, SystemClock};
 
-use super::Args;
+use super::SelftestArgs;
 use super::coordinators::CoordinatorTest;
 use super::scratch::ScratchService;
 use crate::connect::ClusterClient;
@@ -47,7 +47,7 @@ impl SelftestClients {
 /// A running selftest, with the elections and tables that it created in the cluster.
 struct Selftest<'a> {
     context: &'a CommandContext,
-    args: &'a Args,
+    args: &'a SelftestArgs,
     clock: Clock,
     coordinators: CoordinatorTest,
     scratch: Option<ScratchService>,
@@ -69,7 +69,7 @@ struct ClusterObservations {
 pub async fn run(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Args,
+    args: &SelftestArgs,
 ) -> CliResult<(PathBuf, EpochNames)> {
     let began_unix_ms = SystemClock.wall().0;
     let (clock, mut stop) = (Clock::begin(), ShutdownSignals::listen()?);
@@ -137,7 +137,7 @@ impl<'a> Selftest<'a> {
     async fn prepare(
         context: &'a CommandContext,
         cluster: &ClusterClient,
-        args: &'a Args,
+        args: &'a SelftestArgs,
         clock: Clock,
     ) -> CliResult<Self> {
         let coordinators = CoordinatorTest::prepare(cluster).await?;

@@ -13,12 +13,12 @@ use regent_clients::sql::{self, Dialling, Epochs, Link, Scope, Way};
 use regent_core::id::ServiceName;
 use regent_core::spec::ServiceSpec;
 use regent_engine::postgres::probe_table::{DsnLogin, ProbeSession};
-use regent_rpc::client::{Client, Wanted};
+use regent_rpc::client::{Client, RoleChangeRequest};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::spec_from_proto;
 use regent_rpc::pb::v1;
 
-use super::Args;
+use super::SelftestArgs;
 use super::runner::SelftestClients;
 use crate::connect::{ClusterClient, error_from_call};
 use crate::error::{CliError, CliResult, ErrorContext as _};
@@ -61,7 +61,11 @@ pub struct ScratchService {
 impl ScratchService {
     /// Creates the test tables in `service`. Refuses a service that does not have the tag
     /// `selftest`.
-    pub async fn prepare(cluster: &ClusterClient, service: &str, args: &Args) -> CliResult<Self> {
+    pub async fn prepare(
+        cluster: &ClusterClient,
+        service: &str,
+        args: &SelftestArgs,
+    ) -> CliResult<Self> {
         let name = ServiceName::parse(service)
             .or_usage(|| format!("{service:?} is not a valid service name"))?;
         let client = cluster.client()?;
@@ -174,7 +178,7 @@ impl ScratchService {
 
     /// Performs a switchover, waits until it has finished, and returns a description of the effect.
     pub async fn switch_over(&self) -> Result<String, String> {
-        let request = Wanted {
+        let request = RoleChangeRequest {
             service: self.spec.name.clone(),
             to: None,
             reason: TAG.to_owned(),

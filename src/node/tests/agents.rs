@@ -7,7 +7,7 @@ use regent_core::command::Expect;
 use regent_core::id::{InstanceName, Nonce, SessionId};
 use regent_core::role::observe::{Observation, ServerRunState};
 use regent_core::role::{AgentStart, DirectiveNumber, FencerGuarantee};
-use regent_rpc::client::{AgentStream, Client, Session, SessionOptions, Wanted};
+use regent_rpc::client::{AgentStream, Client, RoleChangeRequest, Session, SessionOptions};
 use regent_rpc::convert::agent::{AgentHello, FromCoordinator, HELLO_REQUEST_NUMBER};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::status::Refused;
@@ -174,7 +174,7 @@ async fn the_leader_explains_a_service_and_says_what_stands_against_an_operation
     let seen = fact.expect("the leader has heard of it").observation.unwrap();
     assert_eq!(seen.run(), v1::observation::Run::Standby);
 
-    let wanted = |reason: &str| Wanted {
+    let wanted = |reason: &str| RoleChangeRequest {
         service: name.clone(),
         to: None,
         reason: reason.to_owned(),

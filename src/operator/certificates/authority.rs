@@ -64,7 +64,7 @@ impl Authority {
         })
     }
 
-    /// Returns the `to_secret_data` field of the Secret that stores the CA.
+    /// Returns the `data` field of the Secret that stores the CA.
     pub fn to_secret_data(&self) -> Value {
         secret_data(&[
             ("ca.crt", &self.current.cert),

@@ -27,7 +27,7 @@ fn trusts(verifier: &CertificateFiles, peer: &CertificateFiles) -> bool {
     for (name, text) in (CertificateFiles { ca: verifier.ca.clone(), ..peer.clone() }).entries() {
         std::fs::write(directory.path().join(name), text).unwrap();
     }
-    load(directory.path()).unwrap().flaws().is_empty()
+    load(directory.path()).unwrap().defects().is_empty()
 }
 
 /// Runs a rotation from its first step, through the stored form.

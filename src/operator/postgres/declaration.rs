@@ -44,7 +44,7 @@ pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String>
     policy.follow = spec.external_primary().map(|it| Box::new(it.to_follow_policy()));
     let given = spec.postgresql.clone().unwrap_or_default();
     let parameters = given.parameters.into_iter().flatten();
-    // `requests_logical_wal` is left out, because it is set in the agent's configuration file.
+    // `wal_level` is left out, because it is set in the agent's configuration file.
     let parameters =
         parameters.filter(|it| it.0 != "wal_level" || spec.requests_logical_wal().is_none());
     let settings = ServiceSettings {

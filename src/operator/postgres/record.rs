@@ -127,7 +127,7 @@ impl InstanceBuild {
             let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
             template.env.get_or_insert_default().insert(0, FreeForm(variable));
         }
-        // `requests_logical_wal` stays `logical` after an upgrade, because PostgreSQL does not
+        // `wal_level` stays `logical` after an upgrade, because PostgreSQL does not
         // start with a lower level while a logical slot exists.
         let upgrades = spec.upgrade.as_ref().is_some_and(|it| it.needs_logical_wal());
         Self {

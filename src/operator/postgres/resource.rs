@@ -113,7 +113,7 @@ pub struct Spec {
 }
 
 impl Spec {
-    /// Returns `Some(true)` if the parameters set `requests_logical_wal` to `logical`,
+    /// Returns `Some(true)` if the parameters set `wal_level` to `logical`,
     /// `Some(false)` for `replica`, and otherwise `None`.
     pub fn requests_logical_wal(&self) -> Option<bool> {
         let level = self.postgresql.as_ref()?.parameters.as_ref()?.get("wal_level")?;

@@ -49,7 +49,7 @@ fn classify_login_error(error: &tokio_postgres::Error) -> LoginResult {
     let Some(db_error) = error.as_db_error() else {
         return LoginResult::Untried(error.to_string());
     };
-    // A `pg_hba.conf` rejection has the same SQLSTATE as a role without `LOGIN_TIMEOUT`, so the
+    // A `pg_hba.conf` rejection has the same SQLSTATE as a role without `LOGIN`, so the
     // reporting routine distinguishes them.
     let is_of_rule = *db_error.code() == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
         && db_error.routine() != Some("InitializeSessionUserId");

@@ -9,7 +9,7 @@ use regent_core::command::Expect;
 use regent_core::id::Revision;
 use regent_core::role::MaintenanceKind;
 use regent_core::spec::ReplicationMode;
-use regent_rpc::client::{CallError, CallErrorKind, Wanted};
+use regent_rpc::client::{CallError, CallErrorKind, RoleChangeRequest};
 use regent_rpc::convert::common::epoch_from_proto;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -261,7 +261,7 @@ impl Reconciliation<'_> {
         let (client, service) = (&self.link.client, &self.service);
         let make_request = |to: &str, reason: &String| {
             let (service, seen) = (service.clone(), nodes.role.epoch.map(epoch_from_proto));
-            Wanted { service, to: to.parse().ok(), reason: reason.clone(), seen }
+            RoleChangeRequest { service, to: to.parse().ok(), reason: reason.clone(), seen }
         };
         let (what, call): (String, BoxFuture<'_, _>) = match step {
             PlanStep::Switchover { to, reason } => (

@@ -14,4 +14,4 @@ mod tests;
 mod view;
 
 pub use deploy::{ROUTER, deploy, ensure_endpoint_slices, is_foreign_slice};
-pub use run::{Args, run};
+pub use run::{RouterRunArgs, run};

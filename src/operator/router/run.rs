@@ -24,7 +24,7 @@ use crate::object::{COMPONENT, COORDINATOR_LABEL, INSTANCE_LABEL, POSTGRES_LABEL
 use crate::{certificates, health};
 
 #[derive(clap::Args)]
-pub struct Args {
+pub struct RouterRunArgs {
     /// Name of the Coordinator resource, in the pod's or the kubeconfig's namespace
     #[arg(long)]
     coordinator: String,
@@ -67,14 +67,14 @@ impl WatchCache {
     }
 }
 
-pub async fn run(args: Args) -> Result<()> {
+pub async fn run(args: RouterRunArgs) -> Result<()> {
     tokio::select! {
         stopped = health::stop_signal() => stopped,
         failed = route(args) => failed,
     }
 }
 
-async fn route(args: Args) -> Result<()> {
+async fn route(args: RouterRunArgs) -> Result<()> {
     let tls = certificates::load(&args.tls)?;
     // Keep this client alive, because it reloads the TLS certificate only until it is dropped.
     let nodes = Client::new(&args.endpoints, tls.clone(), ClientOptions::default())

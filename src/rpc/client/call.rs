@@ -95,6 +95,7 @@ impl Client {
 
     /// Runs `attempt` in the retry loop, for streams and for responses that each attempt must
     /// validate. `attempt` receives the coordinator's connection and its time limit.
+    #[doc(hidden)]
     pub fn retry<'a, T, F>(
         &'a self,
         safety: Safety,

@@ -37,6 +37,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if the call fails.
+    #[doc(hidden)]
     pub async fn add_member(&self, member: &NewMember) -> Result<AddedMember, CallError> {
         let (_slot, request) = self.reserve_request_id();
         let request = v1::AddMemberRequest {

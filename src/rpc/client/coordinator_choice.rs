@@ -63,6 +63,7 @@ const ANY_AGE: Freshness = Freshness::MaxAgeMs(u64::MAX);
 impl Client {
     /// Switches to the coordinator on this agent's host or in its zone, or else to one with nearly
     /// the lowest latency. Takes at most two seconds.
+    #[doc(hidden)]
     pub async fn choose_nearby_coordinator(&self, service: &ServiceName) {
         let (at, _) = self.inner.nodes.current();
         let search = async {

@@ -50,11 +50,16 @@ use coordinators::CoordinatorList;
 use idempotency::IdempotencyPool;
 use renewer::SessionRenewer;
 
+#[doc(hidden)]
 pub use agent::{AgentReceiver, AgentSender, AgentStream, StreamBroken};
 pub use call::{Pending, Safety};
+#[doc(hidden)]
 pub use cluster::AddedMember;
 pub use lease::{CampaignOptions, Lease, LeaseError, Session, SessionOptions};
+pub use operations::RoleChangeRequest;
+#[expect(deprecated, reason = "the alias keeps its path")]
 pub use operations::Wanted;
+#[doc(hidden)]
 pub use session_lease::{Deadline, SessionLease};
 pub use watch::{Seen, Watch};
 
@@ -140,6 +145,7 @@ impl Client {
     ///
     /// # Errors
     /// [`OpenError`] if the list is empty or contains an invalid address.
+    #[doc(hidden)]
     pub fn with_clock(
         endpoints: &[String],
         tls: Arc<Tls>,
@@ -155,6 +161,7 @@ impl Client {
     ///
     /// # Errors
     /// [`OpenError`] if the list is empty or contains an invalid address.
+    #[doc(hidden)]
     pub fn of_agent(endpoints: &[String], tls: Arc<Tls>) -> Result<Self, OpenError> {
         let clock = Arc::new(SystemClock);
         let mut options = ClientOptions::default();
@@ -196,6 +203,7 @@ impl Client {
     /// after a full round. Each attempt gets all the remaining time, so that a slow RPC is not
     /// aborted and repeated. RPCs are not multiplexed, and use the coordinator's default deadline.
     #[must_use]
+    #[doc(hidden)]
     pub fn in_turn(self) -> Self {
         self.prefer(&self.endpoints()[0]);
         Self { retry_mode: RetryMode::InTurn, ..self }

@@ -18,7 +18,7 @@ fn name_or_empty<T: ToString>(name: Option<&T>) -> String {
 
 /// An operator's request to change the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct RoleChangeRequest {
     pub service: ServiceName,
     /// The instance that becomes the primary; `None`: the best candidate.
     pub to: Option<InstanceName>,
@@ -29,6 +29,10 @@ pub struct Wanted {
     pub seen: Option<Epoch>,
 }
 
+/// The former name of [`RoleChangeRequest`].
+#[deprecated(note = "use RoleChangeRequest")]
+pub type Wanted = RoleChangeRequest;
+
 impl Client {
     /// Starts a planned switchover, in which the old primary stops and resigns first.
     ///
@@ -36,7 +40,7 @@ impl Client {
     /// [`CallError`].
     pub async fn switchover(
         &self,
-        requested: &Wanted,
+        requested: &RoleChangeRequest,
     ) -> Result<v1::SwitchoverResponse, CallError> {
         self.switchover_to_region(requested, "").await
     }
@@ -48,7 +52,7 @@ impl Client {
     /// [`CallError`].
     pub async fn switchover_to_region(
         &self,
-        requested: &Wanted,
+        requested: &RoleChangeRequest,
         region: &str,
     ) -> Result<v1::SwitchoverResponse, CallError> {
         let message = |request| v1::SwitchoverRequest {
@@ -67,7 +71,10 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn failover(&self, requested: &Wanted) -> Result<v1::FailoverResponse, CallError> {
+    pub async fn failover(
+        &self,
+        requested: &RoleChangeRequest,
+    ) -> Result<v1::FailoverResponse, CallError> {
         let message = |request| v1::FailoverRequest {
             request,
             service: requested.service.to_string(),
@@ -160,6 +167,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
+    #[doc(hidden)]
     pub async fn begin_work(
         &self,
         service: &ServiceName,
@@ -185,6 +193,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
+    #[doc(hidden)]
     pub async fn end_work(
         &self,
         service: &ServiceName,

@@ -37,6 +37,7 @@ pub struct Deadline {
 
 impl Session {
     /// Returns a lease handle for a client that holds a service's role instead of an election.
+    #[doc(hidden)]
     pub fn hold(&self) -> SessionLease {
         SessionLease { session: self.clone() }
     }

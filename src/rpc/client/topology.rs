@@ -20,6 +20,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`], whose details identify any invalid field.
+    #[doc(hidden)]
     pub async fn apply_service(
         &self,
         spec: &ServiceSpec,
@@ -34,6 +35,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`], whose details identify any invalid field.
+    #[doc(hidden)]
     pub async fn declare_service(
         &self,
         spec: &ServiceSpec,

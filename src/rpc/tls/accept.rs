@@ -147,6 +147,7 @@ pub fn max_pending_handshakes(connections: usize) -> usize {
 impl Tls {
     /// Returns a stream of authenticated connections for tonic's `serve_with_incoming`. It accepts
     /// on `listener` until it is dropped, and never ends or yields an error by itself.
+    #[doc(hidden)]
     pub fn incoming(
         self: &Arc<Self>,
         listener: TcpListener,
@@ -156,6 +157,7 @@ impl Tls {
     }
 
     /// Like [`Self::incoming`], but divides the connection slots according to `shares`.
+    #[doc(hidden)]
     pub fn incoming_shared(
         self: &Arc<Self>,
         listener: TcpListener,
@@ -180,6 +182,7 @@ impl Tls {
     ///
     /// # Errors
     /// The handshake failed, or the certificate is not accepted.
+    #[doc(hidden)]
     pub async fn accept_http(
         self: Arc<Self>,
         tcp: TcpStream,
@@ -195,6 +198,7 @@ impl Tls {
     ///
     /// # Errors
     /// Name resolution, TCP or TLS failed, or the server has a different identity.
+    #[doc(hidden)]
     pub async fn dial(&self, address: &str, expect: &ExpectPeer) -> io::Result<Connection> {
         self.dial_with(address, expect, None).await
     }

@@ -52,11 +52,13 @@ pub fn expiry_of_der(what: &str, certificate: &[u8]) -> Option<String> {
 
 impl Tls {
     /// Returns warnings if this process's certificate or a CA expires soon.
+    #[doc(hidden)]
     pub fn expiry_warnings(&self) -> Vec<String> {
         self.expiry_reasons().iter().map(Reason::to_string).collect()
     }
 
     /// Returns the warnings about this process's certificate and its CAs as reason codes.
+    #[doc(hidden)]
     pub fn expiry_reasons(&self) -> Vec<Reason> {
         let Expiry { ca, .. } = self.expires_in();
         let own = upcoming_expiry(&self.material.load().own_certificate)
@@ -67,11 +69,13 @@ impl Tls {
 
     /// Returns one warning for each connected peer whose certificate expires soon, the most urgent
     /// first. `counts` selects peers by SPIFFE URI.
+    #[doc(hidden)]
     pub fn expiring_peers(&self, counts: impl Fn(&str) -> bool) -> Vec<String> {
         self.peer_expiry_reasons(counts).iter().map(Reason::to_string).collect()
     }
 
     /// Returns the warnings about connected peers' expiring certificates as reason codes.
+    #[doc(hidden)]
     pub fn peer_expiry_reasons(&self, counts: impl Fn(&str) -> bool) -> Vec<Reason> {
         let mut soon: Vec<(Duration, String)> = Vec::new();
         self.registry.for_each_certificate(|facts| {

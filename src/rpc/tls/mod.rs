@@ -208,17 +208,26 @@ impl Tls {
 
     /// Returns the defects of the loaded files, found with the same verifiers that real connections
     /// use.
-    pub fn flaws(&self) -> Vec<TlsDefect> {
+    #[doc(hidden)]
+    pub fn defects(&self) -> Vec<TlsDefect> {
         self.material.load().defects(&self.files)
+    }
+
+    #[deprecated(note = "use Tls::defects")]
+    #[doc(hidden)]
+    pub fn flaws(&self) -> Vec<TlsDefect> {
+        self.defects()
     }
 
     /// Returns the SHA-256 of the loaded CA bundle, in hex. A CA rotation waits until every process
     /// reports the new value.
+    #[doc(hidden)]
     pub fn bundle_sha256(&self) -> String {
         self.material.load().ca_sha256.clone()
     }
 
     /// True if the deny list contains this identity itself, as opposed to one of its certificates.
+    #[doc(hidden)]
     pub fn denies_identity(&self, who: &Principal) -> bool {
         self.material.load().denies_identity(who)
     }
@@ -255,6 +264,7 @@ impl Tls {
 
     /// Reloads the files at the interval `every`, until the task is aborted. Each problem is logged
     /// only once.
+    #[doc(hidden)]
     pub async fn watch_files(self: Arc<Self>, every: Duration) {
         let mut logged = None;
         loop {
@@ -280,6 +290,7 @@ impl Tls {
 
     /// Reads the files again whenever they change, until the last handle is dropped. All callers
     /// that share these certificates share one task. Must be called in a tokio runtime.
+    #[doc(hidden)]
     pub fn keep_fresh(self: &Arc<Self>) -> Arc<Watching> {
         let mut watching = self.watching.lock().unwrap_or_else(PoisonError::into_inner);
         // A task whose runtime has shut down no longer watches the files, so it must be replaced.
@@ -303,6 +314,7 @@ impl Tls {
     }
 
     /// When the certificate of this process expires.
+    #[doc(hidden)]
     pub fn valid_until(&self) -> regent_core::time::WallMs {
         let seconds = u64::try_from(self.material.load().own_certificate.not_after).unwrap_or(0);
         regent_core::time::WallMs(seconds.saturating_mul(1_000))
@@ -325,11 +337,13 @@ impl Tls {
     }
 
     /// Returns the number of open connections, both inbound and outbound.
+    #[doc(hidden)]
     pub fn open_connections(&self) -> usize {
         self.registry.len()
     }
 
     /// Counters of accepting and reloading, for metrics.
+    #[doc(hidden)]
     pub fn stats(&self) -> &TlsStats {
         &self.stats
     }

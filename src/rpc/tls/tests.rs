@@ -440,7 +440,7 @@ async fn a_denied_intermediate_authority_denies_the_certificates_below_it() {
 #[test]
 fn a_certificate_that_peers_would_refuse_has_a_flaw() {
     let pki = Pki::new();
-    let flaws = |files| Tls::load(files).unwrap().flaws();
+    let flaws = |files| Tls::load(files).unwrap().defects();
     let with = |change: fn(&mut CertificateParams)| flaws(below_intermediate(&pki, change).0);
     assert_eq!((with(|_| {}), flaws(pki.files(AccessRole::Node, "1"))), (vec![], vec![]));
     let expired = with(|it| it.not_after = rcgen::date_time_ymd(2020, 1, 1));
@@ -469,7 +469,7 @@ fn pem_files_are_read_as_editors_save_them_and_an_encrypted_key_is_named() {
         std::fs::write(path, format!("\u{feff}{}", read(path))).unwrap();
     }
     assert_eq!(material::chain(&files.ca).unwrap().len(), 2);
-    assert_eq!(Tls::load(files.clone()).unwrap().flaws(), []);
+    assert_eq!(Tls::load(files.clone()).unwrap().defects(), []);
     std::fs::write(&files.key, read(&files.key).replace("PRIVATE", "ENCRYPTED PRIVATE")).unwrap();
     assert!(Tls::load(files).unwrap_err().to_string().contains("the key is encrypted"));
 }

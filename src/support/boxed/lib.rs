@@ -1,6 +1,8 @@
 //! Provides `#[boxed]`, which implements a trait declared with `#[async_trait]` in a form that
 //! compiles faster.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! `async_trait` gives each method bounds such as `'life0: 'async_trait`. Under such bounds rustc
 //! cannot share its trait solver cache between methods, so each method proves `Send` again for
 //! every future and field that it reaches. With `#[boxed]`, the trait method only forwards to a

@@ -1,5 +1,7 @@
 //! Fault injection for test builds, covering faults that cannot be caused from outside a process.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! Without the Cargo feature `on`, every function here is a no-op, whatever variables or files
 //! exist. With the feature, a process reads these control files from the directory given by the
 //! environment variable [`DIR_VARIABLE`]:

@@ -1,6 +1,8 @@
 //! Replaces files atomically, so that a reader sees either the old content or the new, never a
 //! partial write.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! The content is written to a temporary file in the target's directory, which is then renamed. I/O
 //! errors are returned unchanged, with their OS error codes. The Raft log does not use this crate:
 //! it has its own file system layer, in which tests can simulate crashes.

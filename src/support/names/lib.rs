@@ -1,5 +1,7 @@
 //! regent-names: a host name resolver that keeps working during a DNS outage.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! DNS can fail together with a primary, and a failover must not wait for it. So the process caches
 //! the last addresses of each name, and uses them while lookups fail or are slow. An address proves
 //! no identity, so callers still verify TLS certificates against the name.

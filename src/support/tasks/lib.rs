@@ -1,5 +1,7 @@
 //! Spawns tokio tasks through type-erased futures, so that tokio's task code is compiled only once.
 //!
+//! This crate is internal to Regent, so its API can change in any release.
+//!
 //! tokio instantiates about 80 functions for each task type, and `tokio::spawn` creates four such
 //! types for each future. The functions here box the future first, at the cost of one more
 //! allocation.

@@ -11,7 +11,7 @@ use regent_core::spec::{
     EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind,
 };
 use regent_lab::simulated::{SimulatedInstance, SimulatedServiceState, simulate_agent};
-use regent_rpc::client::{Client, ClientOptions, Wanted};
+use regent_rpc::client::{Client, ClientOptions, RoleChangeRequest};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
 use regent_rpc::pki;
@@ -97,7 +97,7 @@ impl Stage {
 
     /// Asks for another primary, and waits for nothing.
     pub async fn ask_for(&self, name: &str) {
-        let wanted = Wanted {
+        let wanted = RoleChangeRequest {
             service: orders(),
             to: Some(name.parse().unwrap()),
             reason: "a test".into(),

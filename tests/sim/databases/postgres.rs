@@ -18,7 +18,7 @@ pub enum Names {
     /// A list that matches no standby.
     #[default]
     Blocked,
-    /// `CATCH_ALL_LABEL k` of these, a bit for each instance.
+    /// `ANY k` of these, a bit for each instance.
     Any { k: u32, members: u32 },
     /// Empty: nothing waits.
     Unprotected,

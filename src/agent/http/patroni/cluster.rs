@@ -18,7 +18,7 @@ use regent_rpc::pb::v1::observation::Run;
 use serde_json::{Value, json};
 
 use super::instance::{replication_state, state};
-use crate::http::roster::{RosterMember, tags_of, tags_to_json};
+use crate::roster::{RosterMember, tags_of, tags_to_json};
 use crate::status::{PublishedStatus, StatusPage};
 
 /// How long the coordinators' answer is cached, so that requests to this unauthenticated port

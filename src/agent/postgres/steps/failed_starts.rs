@@ -1,5 +1,5 @@
 //! Explains why PostgreSQL exits during startup. It finds the last fatal error in the server's log,
-//! and reports it in the `are_starts_failing` condition.
+//! and reports it in the `starts_fail` condition.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};

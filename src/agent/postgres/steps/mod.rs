@@ -526,7 +526,7 @@ impl StepExecutor {
     async fn ensure_slots(&self) -> Result<StepResult, StepError> {
         // The other instances may not be known yet, or a slot may fail to be created. Neither may
         // keep a primary from serving, and the `slots` module retries in the background.
-        let others = crate::http::roster::peer_names(&self.declared_instances, &self.me);
+        let others = crate::roster::peer_names(&self.declared_instances, &self.me);
         if !others.is_empty()
             && let Err(error) = self.engine.ensure_slots(&others, QUICK_STEP_TIMEOUT).await
         {

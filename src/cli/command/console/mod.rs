@@ -45,7 +45,7 @@ Examples:
 The console listens on 127.0.0.1 until you press Ctrl-C. Keep the printed link secret, because
 anyone who has it can act with the permissions of your certificate.
 ")]
-pub struct Args {
+pub struct ConsoleArgs {
     /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long)]
     pub port: Option<u16>,
@@ -60,7 +60,7 @@ pub struct Args {
 }
 
 /// Serves the console until a shutdown signal arrives.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: ConsoleArgs) -> CliResult {
     let (settings, mut stop) =
         (ConnectionSettings::resolve(&context.globals)?, ShutdownSignals::listen()?);
     tokio::select! {
@@ -70,16 +70,17 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
 }
 
 /// Runs `demo --console`.
-pub async fn demo(context: &CommandContext, args: demo::Args) -> CliResult {
+pub async fn demo(context: &CommandContext, args: demo::DemoArgs) -> CliResult {
     let serve_lab = |lab: Playground| async move {
-        serve(context, Args::default(), lab.settings(context.globals.timeout)?, Some(lab)).await
+        serve(context, ConsoleArgs::default(), lab.settings(context.globals.timeout)?, Some(lab))
+            .await
     };
     demo::run_with_console(context, args, serve_lab).await
 }
 
 async fn serve(
     context: &CommandContext,
-    args: Args,
+    args: ConsoleArgs,
     settings: ConnectionSettings,
     lab: Option<Playground>,
 ) -> CliResult {

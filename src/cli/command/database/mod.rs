@@ -30,7 +30,7 @@ const WRITABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The verbs of `database`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum DatabaseCommand {
     /// Restore a service to a point in time, from its WAL archive or from a delayed standby
     #[command(after_help = "\
 Examples:
@@ -154,9 +154,9 @@ pub struct UpgradeArgs {
 }
 
 /// Runs a subcommand of `regent database`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: DatabaseCommand) -> CliResult {
     match verb {
-        Verb::Restore(args) => {
+        DatabaseCommand::Restore(args) => {
             let to_ms = parse_recovery_target(&args.to, args.time_zone.as_deref())?;
             let (of, delayed) =
                 (args.of.unwrap_or_default(), args.from_delayed.unwrap_or_default());
@@ -173,15 +173,17 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             };
             begin(context, args.common, goal, args.rehearse).await
         }
-        Verb::Upgrade(args) => {
+        DatabaseCommand::Upgrade(args) => {
             let goal = v1::UpgradeGoal { version: args.to, physical: args.way == "physical" };
             begin(context, args.common, Goal::Upgrade(goal), args.rehearse).await
         }
-        Verb::Back(common) => begin(context, common, Goal::Back(v1::KeptData {}), false).await,
-        Verb::Discard(common) => {
+        DatabaseCommand::Back(common) => {
+            begin(context, common, Goal::Back(v1::KeptData {}), false).await
+        }
+        DatabaseCommand::Discard(common) => {
             begin(context, common, Goal::Discard(v1::KeptData {}), false).await
         }
-        Verb::Show { service, wait } => {
+        DatabaseCommand::Show { service, wait } => {
             let cluster = connect_for_cutover(context).await?;
             let found = fetch_latest_cutover(&cluster, &service).await?;
             if wait {
@@ -190,10 +192,12 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             show::print(context, &service, &found);
             Ok(())
         }
-        Verb::Approve { service, id, reason } => {
+        DatabaseCommand::Approve { service, id, reason } => {
             approve_or_abort(context, service, Some(id), reason).await
         }
-        Verb::Abort { service, reason } => approve_or_abort(context, service, None, reason).await,
+        DatabaseCommand::Abort { service, reason } => {
+            approve_or_abort(context, service, None, reason).await
+        }
     }
 }
 

@@ -22,7 +22,7 @@ Examples:
 
 Then copy each directory in DIR/hosts to its host, and run the `install` script in it as root.
 ")]
-pub struct Args {
+pub struct DeployHostsArgs {
     /// Hosts that run both a coordinator and a database instance
     #[arg(value_name = "HOST")]
     hosts: Vec<DeployHost>,
@@ -61,7 +61,7 @@ pub struct Args {
     admin: String,
 }
 
-impl Args {
+impl DeployHostsArgs {
     /// Fills in options that were not given on the command line from the Patroni files.
     fn apply_patroni_defaults(&mut self, files: &PatroniFiles) -> CliResult {
         if self.service.is_none() {
@@ -103,7 +103,7 @@ pub struct DeploymentLayout {
 
 impl DeploymentLayout {
     /// Validates the options and builds the layout. The error lists all problems at once.
-    pub fn from_args(mut args: Args, trust_domain: Option<String>) -> CliResult<Self> {
+    pub fn from_args(mut args: DeployHostsArgs, trust_domain: Option<String>) -> CliResult<Self> {
         let patroni =
             (!args.patroni.is_empty()).then(|| PatroniFiles::read(&args.patroni)).transpose()?;
         patroni.iter().try_for_each(|files| args.apply_patroni_defaults(files))?;

@@ -17,7 +17,7 @@ use regent_core::authz::AccessRole;
 use regent_rpc::pki;
 use serde_json::json;
 
-pub use self::hosts::Args;
+pub use self::hosts::DeployHostsArgs;
 use self::hosts::{DeployHost, DeploymentLayout};
 use self::patroni::PatroniImport;
 use super::pki::to_cli_error;
@@ -30,7 +30,7 @@ const NODE_UNIT: &str = include_str!("../../../../deploy/systemd/regent.service"
 const AGENT_UNIT: &str = include_str!("../../../../deploy/systemd/regent-agent.service");
 
 /// Generates the deployment directory, and removes it again if generation fails.
-pub fn run(context: &CommandContext, args: Args) -> CliResult {
+pub fn run(context: &CommandContext, args: DeployHostsArgs) -> CliResult {
     let dir = args.dir.clone();
     let layout = DeploymentLayout::from_args(args, context.globals.trust_domain.clone())?;
     let import = create_deployment_dir(&layout, &dir)?;

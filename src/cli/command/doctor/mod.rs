@@ -23,7 +23,7 @@ Examples:
 This command changes nothing. The exit code is 0 if no finding is as severe as --fail-on, 1 if one
 is, and 3 if the services could not be examined.
 ")]
-pub struct Args {
+pub struct DoctorArgs {
     /// Examine only this service, and the coordinators
     pub service: Option<String>,
     /// Also show notes, and do not shorten long lists of findings
@@ -40,7 +40,7 @@ pub struct Args {
 }
 
 /// Runs `regent doctor`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: DoctorArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let mut checkup = gather::examine_cluster(&cluster, args.service.as_deref()).await?;
     checkup.ignore(&args.ignore);

@@ -26,9 +26,9 @@ use crate::render::drill as render;
 
 /// The verbs of `drill`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum DrillCommand {
     /// Run a disaster recovery drill, and report the downtime and data loss that a client sees
-    Run(run::Args),
+    Run(run::DrillRunArgs),
     /// Schedule a drill to run automatically in the time window of its plan
     Add(schedule::AddArgs),
     /// Remove a drill's schedule
@@ -70,18 +70,18 @@ pub enum Verb {
     Template,
 }
 
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: DrillCommand) -> CliResult {
     match verb {
-        Verb::Run(args) => run::run(context, args).await?,
-        Verb::Add(args) => schedule::add(context, args).await?,
-        Verb::Remove { id, reason } => {
-            windows::run(context, "drill", windows::Verb::Remove { id, reason }).await?
+        DrillCommand::Run(args) => run::run(context, args).await?,
+        DrillCommand::Add(args) => schedule::add(context, args).await?,
+        DrillCommand::Remove { id, reason } => {
+            windows::run(context, "drill", windows::WindowsCommand::Remove { id, reason }).await?
         }
-        Verb::Probe(args) => schedule::probe(context, args).await?,
-        Verb::Template => {
+        DrillCommand::Probe(args) => schedule::probe(context, args).await?,
+        DrillCommand::Template => {
             context.out.print(|| json!({ "template": TEMPLATE }), || TEMPLATE.to_owned())
         }
-        Verb::List { service } => {
+        DrillCommand::List { service } => {
             let cluster = connect_for_drills(context, "drill").await?;
             let (drills, schedules) =
                 (list(&cluster, &service).await?, schedule::list(&cluster, &service).await?);
@@ -94,7 +94,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
                 }),
             }
         }
-        Verb::Show { id, page } => {
+        DrillCommand::Show { id, page } => {
             let cluster = connect_for_drills(context, "drill").await?;
             let request = v1::ShowDrillRequest { id, explains: false };
             let answer = cluster.call("show the drill", method::SHOW_DRILL, &request);
@@ -105,7 +105,7 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             page.as_deref().map(check_writable).transpose()?;
             output_report(context, &cluster, &drill, page.as_deref()).await?;
         }
-        Verb::Abort { id, stay, reason } => {
+        DrillCommand::Abort { id, stay, reason } => {
             let cluster = connect_for_drills(context, "drill").await?;
             let request = v1::AbortDrillRequest {
                 request: cluster.next_request_id(),

@@ -46,7 +46,7 @@ The command acts as the drill's probe, the client that measures downtime and dat
 until the drill ends. If the command dies, the coordinators switch back to the original primary.
 Exit codes: 0 passed, 1 any other outcome, 2 invalid plan, 3 no coordinator is reachable.
 ")]
-pub struct Args {
+pub struct DrillRunArgs {
     /// The drill's plan file; `regent drill template` prints an example
     file: PathBuf,
     /// If another drill is running or ended too recently, wait to start until the time window in
@@ -139,7 +139,7 @@ pub fn read_plan(file: &Path) -> CliResult<v1::DrillPlan> {
     declare::drill::parse(&name, &text)
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: DrillRunArgs) -> CliResult {
     let plan = read_plan(&args.file)?;
     let recipe = args.host.recipe(&plan)?;
     args.host.login()?;

@@ -50,7 +50,7 @@ command has already sent can still arrive later, so the resource that it uses sh
 epoch too. If the command fails, regent exits with 1, and the error shows the command's exit
 status.
 ")]
-pub struct Args {
+pub struct ElectionCampaignArgs {
     /// Name of the election
     pub election: String,
     /// Value to publish while this client is the leader, such as its address
@@ -95,14 +95,14 @@ pub struct Args {
     pub exec: Vec<String>,
 }
 
-impl Args {
+impl ElectionCampaignArgs {
     fn locality(&self) -> Locality {
         Locality { region: self.region.clone(), zone: self.zone.clone(), host: String::new() }
     }
 }
 
 /// Runs `regent election campaign`.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: ElectionCampaignArgs) -> CliResult {
     let election = ElectionName::parse(&args.election)
         .or_usage(|| format!("{:?} is not a valid election name", args.election))?;
     let cluster = ClusterClient::open(&context.globals)?;
@@ -117,7 +117,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
 async fn campaign_once(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Args,
+    args: &ElectionCampaignArgs,
 ) -> CliResult {
     let what = format!("campaign in {:?}", args.election);
     let nonce = rand::random_range(1..=u64::MAX);
@@ -242,7 +242,7 @@ async fn close_session_by_id(cluster: &ClusterClient, session: u64, nonce: u64) 
 async fn campaign_and_renew(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Args,
+    args: &ElectionCampaignArgs,
     election: &ElectionName,
 ) -> CliResult {
     let what = format!("campaign in {:?}", args.election);
@@ -325,7 +325,7 @@ async fn close_session(session: Session) {
     }
 }
 
-fn lease_lost_error(args: &Args, session: &Session) -> CliError {
+fn lease_lost_error(args: &ElectionCampaignArgs, session: &Session) -> CliError {
     let why = match session.over() {
         Some(VoidReason::SessionGone) => "the session has expired or was closed",
         Some(VoidReason::NonceStale) => "another process of this client has taken over the session",
@@ -359,7 +359,7 @@ fn from_lease_error(what: &str, error: LeaseError) -> CliError {
 fn print_event(
     context: &CommandContext,
     name: &str,
-    args: &Args,
+    args: &ElectionCampaignArgs,
     lease: Option<&Lease>,
     session: &Session,
     why: &str,
@@ -402,7 +402,11 @@ fn print_event(
     );
 }
 
-fn command_env(args: &Args, lease: &Lease, session: &Session) -> Vec<(&'static str, String)> {
+fn command_env(
+    args: &ElectionCampaignArgs,
+    lease: &Lease,
+    session: &Session,
+) -> Vec<(&'static str, String)> {
     vec![
         ("REGENT_ELECTION", args.election.clone()),
         ("REGENT_EPOCH", lease.epoch().to_string()),
@@ -412,7 +416,7 @@ fn command_env(args: &Args, lease: &Lease, session: &Session) -> Vec<(&'static s
 
 async fn run_fenced(
     fenced: FencedRunner,
-    args: &Args,
+    args: &ElectionCampaignArgs,
     lease: &Lease,
     session: &Session,
     stop: &mut ShutdownSignals,
@@ -445,7 +449,7 @@ async fn run_fenced(
 /// command's process group is always killed before this returns, so that it is safe to resign
 /// afterwards.
 async fn run_while_held(
-    args: &Args,
+    args: &ElectionCampaignArgs,
     lease: &Lease,
     session: &Session,
     stop: &mut ShutdownSignals,

@@ -18,11 +18,11 @@ use crate::render::{json, text};
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum ElectionCommand {
     /// Try to become the leader of an election, and optionally run a command while leading
-    Campaign(campaign::Args),
+    Campaign(campaign::ElectionCampaignArgs),
     /// Print every change of one election, or of all elections, as it happens
-    Observe(observe::Args),
+    Observe(observe::ElectionObserveArgs),
     /// Make a session resign as leader, or leave the queue
     #[command(after_help = "\
 Take the session, nonce and epoch from the output of `regent election campaign -o json`. With
@@ -116,18 +116,18 @@ fn parse_epoch(text: &str) -> Result<v1::Epoch, String> {
 }
 
 /// Runs a subcommand of `regent election`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: ElectionCommand) -> CliResult {
     match verb {
-        Verb::Campaign(args) => campaign::run(context, args).await,
-        Verb::Observe(args) => observe::run(context, args).await,
-        Verb::Prefer(args) => prefer::prefer(context, args).await,
-        Verb::Delete(args) => prefer::delete(context, args).await,
-        Verb::Resign { election, session, nonce, epoch } => {
+        ElectionCommand::Campaign(args) => campaign::run(context, args).await,
+        ElectionCommand::Observe(args) => observe::run(context, args).await,
+        ElectionCommand::Prefer(args) => prefer::prefer(context, args).await,
+        ElectionCommand::Delete(args) => prefer::delete(context, args).await,
+        ElectionCommand::Resign { election, session, nonce, epoch } => {
             resign(context, election, session, nonce, epoch).await
         }
-        Verb::Show { election, read } => show(context, election, read).await,
-        Verb::List { prefix, read } => list(context, prefix, read).await,
-        Verb::Proclaim { election, session, epoch, value } => {
+        ElectionCommand::Show { election, read } => show(context, election, read).await,
+        ElectionCommand::List { prefix, read } => list(context, prefix, read).await,
+        ElectionCommand::Proclaim { election, session, epoch, value } => {
             proclaim(context, election, session, epoch, value).await
         }
     }

@@ -25,7 +25,7 @@ Examples:
 
 If the connection breaks, the command reconnects to another coordinator without missing a change.
 ")]
-pub struct Args {
+pub struct ElectionObserveArgs {
     /// Name of the election; default: all elections, unless --prefix is given
     pub election: Option<String>,
     /// Observe all elections whose name starts with this prefix
@@ -37,7 +37,7 @@ pub struct Args {
 }
 
 /// Runs `regent election observe` until Ctrl-C, or until `--changes` changes have been printed.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: ElectionObserveArgs) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let election = args.election.clone().unwrap_or_default();
     let prefix = args.prefix.clone().unwrap_or_default();

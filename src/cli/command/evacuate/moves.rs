@@ -18,7 +18,7 @@ use crate::render::{approval_request, text};
 
 /// The verbs of `moves`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum MovesCommand {
     /// List evacuations and failbacks, and the evacuated regions and zones, which failovers avoid
     List,
     /// Show the progress of an evacuation or failback, and what still depends on its region or zone
@@ -76,28 +76,32 @@ fn parse_tier_loss_limit(text: &str) -> Result<(u32, u64), String> {
 }
 
 /// Runs a subcommand of `regent moves`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: MovesCommand) -> CliResult {
     let cluster = &ClusterClient::open(&context.globals)?;
     let seen = match verb {
-        Verb::List => return list(context, cluster).await,
-        Verb::Show { id } => fetch_move(cluster, id).await?,
-        Verb::Resume { id } => {
+        MovesCommand::List => return list(context, cluster).await,
+        MovesCommand::Show { id } => fetch_move(cluster, id).await?,
+        MovesCommand::Resume { id } => {
             let wish = move_request_from_proto(fetch_move(cluster, id).await?.wish)
                 .or_internal(|| "cannot decode the coordinator's response".to_owned())?;
             return super::plan_and_run(context, &wish, super::ExecutionMode::Run, false).await;
         }
-        Verb::Skip { which: MoveActionArgs { id, reason }, service } => {
+        MovesCommand::Skip { which: MoveActionArgs { id, reason }, service } => {
             let request =
                 v1::SkipServiceRequest { request: cluster.next_request_id(), id, service, reason };
             let answer = cluster.call("skip the service", method::SKIP_SERVICE, &request);
             answer.await?.state.unwrap_or_default()
         }
-        Verb::Abort(MoveActionArgs { id, reason }) => {
+        MovesCommand::Abort(MoveActionArgs { id, reason }) => {
             let request = v1::AbortMoveRequest { request: cluster.next_request_id(), id, reason };
             let answer = cluster.call("abort the move", method::ABORT_MOVE, &request);
             answer.await?.state.unwrap_or_default()
         }
-        Verb::Approve { which: MoveActionArgs { id, reason }, max_loss, unproven_fence } => {
+        MovesCommand::Approve {
+            which: MoveActionArgs { id, reason },
+            max_loss,
+            unproven_fence,
+        } => {
             let max_loss_ms = BTreeMap::from_iter(max_loss);
             return approve(
                 context,

@@ -35,7 +35,7 @@ const OPERATION_KINDS: [&str; 15] = [
 
 /// The verbs of `operations`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum OperationsCommand {
     /// List operations, such as failovers, switchovers, restarts, evacuations, drills and restores
     #[command(after_help = "\
 Examples:
@@ -105,10 +105,10 @@ Examples:
 }
 
 /// Runs a subcommand of `regent operations`.
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: OperationsCommand) -> CliResult {
     let cluster = &ClusterClient::open(&context.globals)?;
     match verb {
-        Verb::List { service, open, kind, read } => {
+        OperationsCommand::List { service, open, kind, read } => {
             let mut all =
                 fetch(cluster, &service, open.then_some(u64::MAX), read.to_wire()).await?;
             all.operations
@@ -118,16 +118,16 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             context.out.table(value, || role::operations_table(&all.operations));
             Ok(())
         }
-        Verb::Show { service, operation, read } => {
+        OperationsCommand::Show { service, operation, read } => {
             show(context, cluster, resolve_operation(cluster, service, operation).await?, read)
                 .await
         }
-        Verb::Watch { service } => watch::run(context, cluster, &service).await,
-        Verb::Abort { service, operation, reason } => {
+        OperationsCommand::Watch { service } => watch::run(context, cluster, &service).await,
+        OperationsCommand::Abort { service, operation, reason } => {
             abort(context, cluster, resolve_operation(cluster, service, operation).await?, reason)
                 .await
         }
-        Verb::Acknowledge { service, operation, primary_is_gone, reason } => {
+        OperationsCommand::Acknowledge { service, operation, primary_is_gone, reason } => {
             let (service, operation) = resolve_operation(cluster, service, operation).await?;
             let request = cluster.next_request_id();
             let request = v1::AcknowledgeFailoverRequest {

@@ -38,7 +38,7 @@ time. It compares the rows of the tables that a schema migration has changed. If
 refills the sites: a site reloads the other site's partitions. A refill continues even if you
 interrupt the command.
 ")]
-pub struct Args {
+pub struct PartitionsAddArgs {
     /// Name of the pair (the two sites that replicate to each other)
     pair: String,
     /// Connection string of a superuser, without host and database
@@ -60,7 +60,7 @@ pub struct Args {
 }
 
 fn login(
-    args: &Args,
+    args: &PartitionsAddArgs,
     side: PairSide,
     site: &v1::PairSite,
 ) -> CliResult<Option<(DsnLogin, String)>> {
@@ -91,7 +91,7 @@ fn login(
 async fn run_setup_pass(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Args,
+    args: &PartitionsAddArgs,
 ) -> CliResult<(v1::Pair, AddTablesOutcome)> {
     let pair = get(cluster, &args.pair).await?;
     let odd = || {
@@ -123,7 +123,7 @@ async fn run_setup_pass(
 async fn reload_diverged_sites(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Args,
+    args: &PartitionsAddArgs,
     first: Option<PendingSiteSync>,
 ) -> CliResult<Vec<String>> {
     let (mut unsettled, mut refilled, mut passes) = (first, Vec::new(), 0..MAX_PASSES);
@@ -161,7 +161,7 @@ async fn reload_diverged_sites(
 pub(super) async fn run(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: Args,
+    args: PartitionsAddArgs,
 ) -> CliResult {
     let (pair, mut added) = run_setup_pass(context, cluster, &args).await?;
     let refilled =

@@ -28,7 +28,7 @@ Examples:
 
 If a hand-over cannot succeed, it is aborted, and the partition stays with its current owner.
 ")]
-pub struct Args {
+pub struct PartitionsHandOverArgs {
     /// The partition to move, such as shop/emea, or only the name of the pair of sites to move all
     /// its partitions
     what: String,
@@ -46,7 +46,7 @@ pub struct Args {
 pub(super) async fn run(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: Args,
+    args: PartitionsHandOverArgs,
 ) -> CliResult {
     // Try the whole argument as a pair name first, because a pair name may itself contain a slash.
     let (pair, only) = match (get(cluster, &args.what).await, args.what.rsplit_once('/')) {

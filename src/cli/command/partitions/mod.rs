@@ -17,12 +17,12 @@ use crate::error::CliResult;
 
 /// The verbs of `partitions`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum PartitionsCommand {
     /// Check whether a schema is ready for active-active replication, and print the SQL to fix it
     Check(check::CheckArgs),
     /// Replicate the tables between two sites, and restrict each site to writing its own rows. Run
     /// this at setup and after every schema migration
-    Add(add::Args),
+    Add(add::PartitionsAddArgs),
     /// Show which site may write each partition (set of rows), and the state of both sites
     List {
         /// Show only this pair of sites [default: all pairs]
@@ -32,7 +32,7 @@ pub enum Verb {
         read: ReadOptions,
     },
     /// Make the other site the writer of a partition (a set of rows), without losing data
-    Move(hand_over::Args),
+    Move(hand_over::PartitionsHandOverArgs),
     /// Request approval to give up a failed site, so that the other site accepts all writes
     Takeover(SiteArgs),
     /// Make a site copy again all rows that the other site owns. If the site was given up in a
@@ -52,12 +52,12 @@ pub struct SiteArgs {
     reason: String,
 }
 
-pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+pub async fn run(context: &CommandContext, verb: PartitionsCommand) -> CliResult {
     match verb {
-        Verb::Check(args) => check::run(context, args).await,
-        Verb::Add(args) => add::run(context, &open(context).await?, args).await,
-        Verb::Move(args) => hand_over::run(context, &open(context).await?, args).await,
-        Verb::List { pair, read } => {
+        PartitionsCommand::Check(args) => check::run(context, args).await,
+        PartitionsCommand::Add(args) => add::run(context, &open(context).await?, args).await,
+        PartitionsCommand::Move(args) => hand_over::run(context, &open(context).await?, args).await,
+        PartitionsCommand::List { pair, read } => {
             let pairs = list(&open(context).await?, &pair, read.to_wire()).await?;
             if pairs.is_empty() && !pair.is_empty() {
                 return Err(unknown(&pair));
@@ -65,11 +65,11 @@ pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
             show::print_pairs(context, &pairs);
             Ok(())
         }
-        Verb::Takeover(args) => {
+        PartitionsCommand::Takeover(args) => {
             let pairs = send_site_request(context, args, true).await?;
             pairs.iter().try_for_each(|pair| show::print_approval_request(context, pair))
         }
-        Verb::Refill(args) => {
+        PartitionsCommand::Refill(args) => {
             show::print_pairs(context, &send_site_request(context, args, false).await?);
             Ok(())
         }

@@ -1,4 +1,4 @@
-//! Client for PgBouncer's admin console, which sends `PAUSE`, `RELOAD_TIMEOUT`, `KILL` and
+//! Client for PgBouncer's admin console, which sends `PAUSE`, `RELOAD`, `KILL` and
 //! `RESUME`.
 
 use std::time::Duration;

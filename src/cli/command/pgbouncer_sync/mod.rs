@@ -51,7 +51,7 @@ Examples:
   regent pgbouncer-sync orders --database app --read-ending _ro --settings pool_size=20
   regent pgbouncer-sync orders --admin postgres://pgbouncer@127.0.0.1:6432
 ")]
-pub struct Args {
+pub struct PgbouncerSyncArgs {
     /// Name of the service
     pub service: String,
     /// Name of a database, as clients specify it; default: the name of the service
@@ -106,7 +106,7 @@ fn required_action(routes: &v1::Routes) -> RouteAction {
 }
 
 /// Keeps PgBouncer in sync with the service's routes until a stop signal arrives.
-pub async fn run(context: &CommandContext, mut args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, mut args: PgbouncerSyncArgs) -> CliResult {
     let service = service_name("service", &args.service).map_err(|bad| {
         CliError::usage(format!("{:?} is not a valid service name", args.service))
             .because(bad.to_string())
@@ -187,7 +187,7 @@ enum ApplyOutcome {
 /// paused.
 struct PgBouncerSync<'a> {
     context: &'a CommandContext,
-    args: &'a Args,
+    args: &'a PgbouncerSyncArgs,
     service: ServiceName,
     admin: AdminConsole,
     /// The latest routes, or `None` if they need no further action.
@@ -211,7 +211,7 @@ struct PgBouncerSync<'a> {
 impl<'a> PgBouncerSync<'a> {
     fn new(
         context: &'a CommandContext,
-        args: &'a Args,
+        args: &'a PgbouncerSyncArgs,
         service: ServiceName,
         admin: AdminConsole,
     ) -> Self {

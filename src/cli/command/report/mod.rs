@@ -30,7 +30,7 @@ Examples:
 
 The report includes audit records only if your certificate has the auditor or admin role.
 ")]
-pub struct Args {
+pub struct ReportArgs {
     /// Number of an operation (see `regent operations list`), or a service for its latest operation
     operation: String,
     /// Number of the operation, if the first argument is a service
@@ -48,7 +48,7 @@ enum ReportFormat {
     Json,
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: ReportArgs) -> CliResult {
     let out = match args.format {
         Some(ReportFormat::Json) => Output { format: render::OutputFormat::Json },
         Some(_) if context.out.is_json() => {

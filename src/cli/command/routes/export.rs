@@ -29,7 +29,7 @@ Examples:
   psql \"$(regent routes export orders --format libpq --database app)\"
   regent routes export orders --format jdbc --database app --reads
 ")]
-pub struct Args {
+pub struct RoutesExportArgs {
     /// Name of the service
     pub service: String,
     /// Load balancer or client library to print a configuration for
@@ -152,7 +152,7 @@ impl RouteExportFormat {
     }
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult {
     let values = [&args.write, &args.read, &args.databases_file, &args.users_file, &args.database];
     if let Some(it) =
         values.into_iter().chain(&args.socket).find(|it| it.contains(char::is_control))
@@ -179,7 +179,7 @@ pub async fn run(context: &CommandContext, args: Args) -> CliResult {
         }
         None => RoundTrip::default(),
     };
-    let Args { service, write, read, region, zone, .. } = &args;
+    let RoutesExportArgs { service, write, read, region, zone, .. } = &args;
     let bootstrap = match args.format {
         RouteExportFormat::Envoy => {
             let who = ClientIdentity {

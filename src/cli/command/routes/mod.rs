@@ -32,7 +32,7 @@ Examples:
   regent routes export orders --format haproxy > haproxy.cfg
 "
 )]
-pub struct Args {
+pub struct RoutesArgs {
     /// Name of the service
     #[arg(required = true)]
     pub service: Option<String>,
@@ -47,18 +47,18 @@ pub struct Args {
     pub watch: bool,
     /// What to do instead of showing them
     #[command(subcommand)]
-    pub verb: Option<Verb>,
+    pub verb: Option<RoutesCommand>,
 }
 
 /// Verbs of `routes`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum RoutesCommand {
     /// Print a configuration for a load balancer or a client
-    Export(export::Args),
+    Export(export::RoutesExportArgs),
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
-    if let Some(Verb::Export(export)) = args.verb {
+pub async fn run(context: &CommandContext, args: RoutesArgs) -> CliResult {
+    if let Some(RoutesCommand::Export(export)) = args.verb {
         return export::run(context, export).await;
     }
     let cluster = ClusterClient::open(&context.globals)?;

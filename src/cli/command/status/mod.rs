@@ -34,7 +34,7 @@ Examples:
 
 Without --check, exit code 0 only means that the coordinators have a leader.
 ")]
-pub struct Args {
+pub struct StatusArgs {
     /// Show the instances of this service, with their lag
     pub service: Option<String>,
     /// Refresh every second, until you press Ctrl-C
@@ -48,7 +48,7 @@ pub struct Args {
     pub nodes: bool,
 }
 
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: StatusArgs) -> CliResult {
     if args.check {
         let status =
             async { fetch_status(context, &ClusterClient::open(&context.globals)?, &args).await };
@@ -78,13 +78,13 @@ pub(super) fn no_leader() -> CliError {
 async fn fetch_status(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Args,
+    args: &StatusArgs,
 ) -> CliResult<ClusterStatus> {
     let waits_for_all = args.nodes || context.out.is_json() && !args.check;
     ClusterStatus::gather(cluster, args.service.as_deref(), waits_for_all).await
 }
 
-fn show(context: &CommandContext, status: &ClusterStatus, args: &Args) {
+fn show(context: &CommandContext, status: &ClusterStatus, args: &StatusArgs) {
     context.out.print_styled(
         || screen::as_json(status),
         || {
@@ -98,7 +98,7 @@ fn show(context: &CommandContext, status: &ClusterStatus, args: &Args) {
 }
 
 /// Refreshes the status every second, and continues even while the coordinators are unreachable.
-async fn watch(context: &CommandContext, cluster: &ClusterClient, args: &Args) -> CliResult {
+async fn watch(context: &CommandContext, cluster: &ClusterClient, args: &StatusArgs) -> CliResult {
     loop {
         let status = fetch_status(context, cluster, args).await;
         if !context.out.is_json() {

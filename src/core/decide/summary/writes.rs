@@ -417,7 +417,7 @@ impl HealthEvidence<'_> {
 }
 
 /// Returns the agent's explanation of why its server is not running. The agent reports
-/// `are_starts_failing` only after several attempts, so the error of the last attempt is used until
+/// `starts_fail` only after several attempts, so the error of the last attempt is used until
 /// then.
 fn start_failure_cause(seen: &Observation) -> Option<&str> {
     let causes = [ConditionKind::StartsFail, ConditionKind::DiskFull, ConditionKind::ConfigInvalid];

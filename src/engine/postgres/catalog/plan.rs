@@ -2,7 +2,7 @@
 //! declared ones.
 //!
 //! Objects that the declaration does not mention are left alone. To avoid unintended data loss, no
-//! statement uses `FORCE`, and no `DROP_TABLES_SQL` uses `CASCADE`.
+//! statement uses `FORCE`, and no `DROP` uses `CASCADE`.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +84,7 @@ pub(super) struct ExistingRole {
 pub(super) struct RoleMembership {
     pub role: String,
     /// The role that granted the membership, or `None` before PostgreSQL 16. From 16 on, several
-    /// grantors can grant the same role, and a `REVOKE` without `PROMOTE_PHASE BY` removes only the
+    /// grantors can grant the same role, and a `REVOKE` without `GRANTED BY` removes only the
     /// bootstrap superuser's grant.
     pub grantor: Option<String>,
 }
@@ -224,7 +224,7 @@ impl DeclaredDatabase {
                             name(owner)
                         )
                     });
-                    // Otherwise the session's `search_path_finding` would put the extension into
+                    // Otherwise the session's `search_path` would put the extension into
                     // `pg_catalog`.
                     let path = "SET LOCAL search_path = public";
                     (

@@ -53,7 +53,7 @@ const SOURCE: usize = 0;
 const DATABASES_SQL: &str = "SELECT datname::text AS name FROM pg_database
   WHERE datallowconn AND datconnlimit <> -2 ORDER BY datname <> 'postgres', datname";
 /// Query for the databases that do not allow connections. Those with the connection limit -2 are
-/// excluded: an unfinished `DROP_TABLES_SQL DATABASE` left them, and their data cannot be read
+/// excluded: an unfinished `DROP DATABASE` left them, and their data cannot be read
 /// again.
 const UNCONNECTABLE_DATABASES_SQL: &str = "SELECT datname::text AS name FROM pg_database
   WHERE NOT datallowconn AND datconnlimit <> -2 AND datname <> 'template0' ORDER BY datname";

@@ -508,7 +508,7 @@ impl ManagedSettings {
 
     fn text(&self) -> Result<String, DiskError> {
         let mut text = HEADER.to_owned();
-        // Declared `ensure_included_last` directives come first, so that their files cannot
+        // Declared `include` directives come first, so that their files cannot
         // override Regent's settings.
         let (includes, others): (Vec<_>, Vec<_>) =
             self.map.iter().partition(|(key, _)| key.starts_with("include"));

@@ -12,8 +12,8 @@ use crate::error::SqlError;
 
 pub use crate::postgres::connection::dsn::{DsnLogin, LoginError};
 
-/// Creates the table if it is missing. `CREATE_TABLE_SQL TABLE IF NOT EXISTS` would need the
-/// `CREATE_TABLE_SQL` privilege even when the table exists.
+/// Creates the table if it is missing. `CREATE TABLE IF NOT EXISTS` would need the
+/// `CREATE` privilege even when the table exists.
 const CREATE_TABLE_SQL: &str = "DO $$ BEGIN IF to_regclass('regent_drill_probe') IS NULL THEN
   CREATE TABLE regent_drill_probe (run bigint, n bigint, at timestamptz DEFAULT now(), PRIMARY KEY (run, n));
   END IF; END $$";

@@ -17,7 +17,7 @@ use crate::postgres::connection::link::get;
 /// which leaves numbers for more sites.
 pub(super) const SEQUENCE_STRIDE: i64 = 16;
 
-/// Starts the read-only transaction. With this `search_path_finding` the server prints
+/// Starts the read-only transaction. With this `search_path` the server prints
 /// schema-qualified names. The settings are local, so they do not leak through a pooler.
 const BEGIN_SQL: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
   SET LOCAL search_path = pg_catalog; SET LOCAL lock_timeout = '5s'; SET LOCAL jit = off;
@@ -126,7 +126,7 @@ const TRIGGERS_SQL: &str =
   FROM pg_trigger WHERE NOT tgisinternal ORDER BY 2";
 
 /// Selects the functions that run when a replicated row is applied and that use an unqualified
-/// name, which needs a `search_path_finding`.
+/// name, which needs a `search_path`.
 const UNQUALIFIED_NAMES_SQL: &str = include_str!("pathless.sql");
 
 /// A struct whose fields are the columns of a query.
@@ -270,13 +270,13 @@ record! {
         name: String,
         /// An unqualified name that occurs in the function's body.
         word: String,
-        /// A `search_path_finding` that resolves all unqualified names. `None` if one of them
+        /// A `search_path` that resolves all unqualified names. `None` if one of them
         /// exists in several schemas.
         path: Option<String>,
     }
 }
 
-/// A table with its columns, keys, triggers and functions that depend on `search_path_finding`.
+/// A table with its columns, keys, triggers and functions that depend on `search_path`.
 pub(super) struct TableSchema {
     pub relation: Relation,
     pub columns: Vec<Column>,

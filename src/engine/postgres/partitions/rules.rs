@@ -10,7 +10,7 @@ use super::report::{SchemaFinding, SchemaReport, ScriptPhase, TableKind};
 
 /// The first version with slots that survive a failover.
 const MIN_VERSION: i32 = 17;
-/// Name of Regent's write guard trigger. `PRE_CUTOVER_INFIX` triggers fire in name order, and the
+/// Name of Regent's write guard trigger. `BEFORE` triggers fire in name order, and the
 /// guard must see the final row.
 const GUARD_TRIGGER: &str = "zz_regent_guard";
 /// Name of the rule about unqualified names in functions. Some pairs predate this rule, so it is
@@ -313,7 +313,7 @@ fn check_replicability(table: &TableSchema) -> Vec<SchemaFinding> {
 }
 
 /// Reports a function that uses an unqualified name, because logical replication applies rows with
-/// an empty `search_path_finding`.
+/// an empty `search_path`.
 fn search_path_finding(function: &Pathless) -> SchemaFinding {
     let Pathless { name, word, path } = function;
     let problem = format!(

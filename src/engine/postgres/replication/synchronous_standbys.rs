@@ -9,7 +9,7 @@
 //!   whose shared priority is not 0. Each sender updates its own priority when it reads the names.
 //!   A sender with priority 0 releases no commit and counts toward none.
 //! - `pg_stat_replication.sync_priority` shows that priority, or 0 before the standby's first
-//!   reply, when it does not count either. Every member of an `CATCH_ALL_LABEL` list has priority
+//!   reply, when it does not count either. Every member of an `ANY` list has priority
 //!   1, so a direct change between two lists is invisible. For a moment, a commit could be released
 //!   by a mixture of standbys that satisfies neither list.
 //!

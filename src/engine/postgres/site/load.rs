@@ -99,7 +99,7 @@ struct LocalTableInfo {
     primary_key: Vec<String>,
     /// The columns of unique indexes. An update that sets one of them blocks foreign key checks.
     unique_columns: Vec<String>,
-    /// The `GENERATED ALWAYS_REQUIRED AS CONSTRAINT_IDENTITY_SQL` columns, which an update cannot
+    /// The `GENERATED ALWAYS AS IDENTITY` columns, which an update cannot
     /// set.
     identity_columns: Vec<String>,
     /// The search path for functions in the table's checks, domains, generated columns and indexes.

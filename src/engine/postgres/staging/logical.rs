@@ -49,7 +49,7 @@ SELECT format('trigger %I of %s would fire twice', tgname, tgrelid::regclass) FR
 SELECT 'it has large objects' FROM pg_largeobject_metadata LIMIT 1;
 SELECT format('subscription %I would go on writing', subname) FROM pg_subscription
   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database());";
-/// Under `REPLICA CONSTRAINT_IDENTITY_SQL FULL` without a primary key, the subscriber changes the first row whose columns
+/// Under `REPLICA IDENTITY FULL` without a primary key, the subscriber changes the first row whose columns
 /// are all equal by their types' default operators (`tuples_equal` in PostgreSQL's `execReplication.c`).
 ///
 /// - A type without such an operator, such as `json` or `point`, stops replication at the first `UPDATE` or

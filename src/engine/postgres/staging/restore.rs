@@ -22,7 +22,7 @@ use crate::postgres::archive::owner;
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::wal::pg_wal;
 
-/// Selects the databases that `DROP_TABLES_SQL DATABASE` has marked invalid, with that
+/// Selects the databases that `DROP DATABASE` has marked invalid, with that
 /// transaction's ID (`xmax`). The statement removes the files before it commits.
 const INVALID_DATABASES_SQL: &str = "SELECT xmax, datname FROM pg_database WHERE datconnlimit = -2";
 
@@ -217,7 +217,7 @@ impl Staging {
     }
 }
 
-/// Returns the first WAL record and the database of a `DROP_TABLES_SQL DATABASE` that was in
+/// Returns the first WAL record and the database of a `DROP DATABASE` that was in
 /// progress at the target. A drop that was interrupted long before has no record in the copy's WAL,
 /// and its database stays invalid.
 async fn find_unfinished_drop(done: &ReplayedCopy) -> Result<Option<(Lsn, String)>, StageError> {

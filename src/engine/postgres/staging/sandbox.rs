@@ -162,7 +162,7 @@ impl Sandbox {
         // Replaying `CREATE TABLESPACE` creates a symbolic link. Forbidding links makes replay fail
         // there, instead of at the first row written.
         let own = all & !(AccessFs::MakeSym | AccessFs::MakeChar | AccessFs::MakeBlock);
-        // `unshare_command` must write its user ID map to `/proc`.
+        // `unshare` must write its user ID map to `/proc`.
         let files =
             path_beneath_rules(["/dev/null", "/proc"], AccessFs::WriteFile | AccessFs::Truncate);
         let connect = |port| NetPort::new(port, AccessNet::ConnectTcp);

@@ -162,7 +162,7 @@ impl Psql {
     }
 
     /// Returns the OID and name of each database that accepts connections. Databases with
-    /// connection limit -2, which an unfinished `DROP_TABLES_SQL DATABASE` leaves behind, are
+    /// connection limit -2, which an unfinished `DROP DATABASE` leaves behind, are
     /// skipped.
     pub async fn databases(&self) -> Result<Vec<(u32, String)>, StageError> {
         let sql = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER \

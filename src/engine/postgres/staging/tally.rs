@@ -366,7 +366,7 @@ impl CommitTally {
     }
 }
 
-/// Finds the LSN of the first record of the `DROP_TABLES_SQL DATABASE` run by transaction `xid`, in
+/// Finds the LSN of the first record of the `DROP DATABASE` run by transaction `xid`, in
 /// a restored copy's WAL between `from` and `to`. That record updates the `pg_database` row in
 /// place, possibly before the transaction has an ID.
 pub(super) async fn find_drop_database_start(

@@ -43,7 +43,7 @@ Example:
 
 The last line of -o json has the time without writes (p50_ms, max_ms), lost_rows, and every run.
 ")]
-pub struct Args {
+pub struct BenchFailoverArgs {
     /// Directory of a test cluster from `regent lab up`; the benchmark kills and restarts its
     /// processes
     #[arg(long, value_name = "DIR")]
@@ -119,7 +119,7 @@ impl Through {
 }
 
 /// Runs the failover benchmark and prints its report. Fails if the service violated a guarantee.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchFailoverArgs) -> CliResult {
     if !args.to_region.is_empty() && args.fault != FailoverFault::Switchover {
         return Err(CliError::usage("cannot measure a failover")
             .because("--to-region applies only to a switchover")

@@ -13,7 +13,7 @@ use regent_rpc::client::Client;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::Args;
+use super::BenchFailoverArgs;
 use super::local_clients::{
     PrimaryHostClients, PrimaryHostReport, RUN_TIMEOUT, duration_ms, lost_rows_span,
 };
@@ -96,7 +96,7 @@ impl FailoverRun {
 pub async fn measure_failover(
     lab: &mut Lab,
     admin: &Client,
-    args: &Args,
+    args: &BenchFailoverArgs,
     to_region: Option<&str>,
 ) -> CliResult<FailoverRun> {
     let not_well = |error| from_lab_error("the lab is not healthy", error);

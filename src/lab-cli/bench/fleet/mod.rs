@@ -44,7 +44,7 @@ Each service has three agents, each in its own zone. After the last measurement,
 killed and restarted, and then a zone with a third of the primaries stops responding. The services
 are removed at the end.
 ")]
-pub struct Args {
+pub struct BenchFleetArgs {
     /// Directory of a test cluster that was created with `regent lab up --nodes-only`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
@@ -270,7 +270,7 @@ fn render_table(rows: &[FleetMeasurement]) -> String {
 }
 
 /// Runs the fleet benchmark and prints its report.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchFleetArgs) -> CliResult {
     let common = CommonArgs {
         clients: 0,
         seconds: args.seconds,

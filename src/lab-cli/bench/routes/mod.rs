@@ -35,7 +35,7 @@ Example:
 In the last line of -o json, p50_ms and max_ms are measured from when the new write route opens.
 cut_p50_ms and cut_max_ms run from when the old route closes until an open session is disconnected.
 ")]
-pub struct Args {
+pub struct BenchRoutesArgs {
     /// Directory of a test cluster from `regent lab up`; the benchmark changes its primary
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
@@ -63,7 +63,7 @@ pub struct Args {
 }
 
 /// Runs the routes benchmark and prints its report.
-pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+pub async fn run(context: &CommandContext, args: BenchRoutesArgs) -> CliResult {
     if !matches!(
         args.fault,
         FailoverFault::Switchover | FailoverFault::Freeze | FailoverFault::Host

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use super::super::failover::fault::FailoverFault;
 use super::super::report::micros_to_ms;
-use super::Args;
+use super::BenchRoutesArgs;
 use super::log_times::{CoordinatorLogs, RouteChangeTimes};
 use super::probe::{self, ProxyProber};
 use super::watchers::RouteWatchers;
@@ -56,7 +56,7 @@ impl RouteChangeTiming {
 /// State that the benchmark keeps across a series of route changes.
 pub struct RouteBenchmark<'a> {
     lab: Lab,
-    args: &'a Args,
+    args: &'a BenchRoutesArgs,
     watchers: RouteWatchers,
 }
 
@@ -65,7 +65,11 @@ impl<'a> RouteBenchmark<'a> {
     ///
     /// # Errors
     /// The lab is unhealthy, or some watchers get no response.
-    pub async fn begin(context: &CommandContext, lab: Lab, args: &'a Args) -> CliResult<Self> {
+    pub async fn begin(
+        context: &CommandContext,
+        lab: Lab,
+        args: &'a BenchRoutesArgs,
+    ) -> CliResult<Self> {
         or_unhealthy_error(
             wait_redundant(&lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(Into::into),
         )?;

@@ -111,7 +111,7 @@ fn parse_number(value: &str) -> Result<i64, String> {
         .ok_or("use a whole number".to_owned())
 }
 
-/// Splits a Patroni `parse_listen` value into its hosts and its port, which defaults to `usual`.
+/// Splits a Patroni `listen` value into its hosts and its port, which defaults to `usual`.
 pub fn parse_listen(value: &str, usual: u16) -> Result<(&str, u16), String> {
     match value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((hosts, port)) => Ok((hosts, port.parse().map_err(|_| "use host:port")?)),
