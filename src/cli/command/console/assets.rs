@@ -20,7 +20,7 @@ const CONSOLE_ASSETS: &[StaticAsset] = files!("web/":
     "problems.js"
 );
 const VENDORED: &[StaticAsset] = files!("../../../../vendor/web/":
-    "preact/preact.umd.js", "preact/hooks.umd.js", "preact/LICENSE", "htm/htm.umd.js", "htm/LICENSE",
+    "preact/preact.js", "preact/hooks.js", "preact/LICENSE", "htm/htm.umd.js", "htm/LICENSE",
     "inter/inter-latin-wght-normal.woff2", "inter/LICENSE"
 );
 const ALIASED_ASSETS: &[StaticAsset] = &[

@@ -1,6 +1,11 @@
-// The vendored libraries define globals. This module exports the parts that the page uses, with types.
+// Exports the parts of the vendored libraries that the page uses, with types. htm defines a global.
 
-const { preact, preactHooks, htm } = /** @type {any} */ (globalThis);
+// @ts-expect-error The console serves this file from vendor/web, where the type check does not look.
+import * as preactHooks from "./preact/hooks.js";
+// @ts-expect-error The same applies to this file.
+import * as preact from "./preact/preact.js";
+
+const { htm } = /** @type {any} */ (globalThis);
 
 /** Values become text nodes or attributes, and never markup.
  * @type {(strings: TemplateStringsArray, ...values: unknown[]) => unknown} */
