@@ -20,7 +20,7 @@ use super::fencing_evidence::FencingEvidenceRow;
 use super::holder::{HolderRow, LastRenewal};
 use super::outstanding::{CompleteCopy, OutstandingRisks};
 use super::row::{Approval, Fence, ServiceRole};
-use crate::id::{InstanceName, Revision, ServiceName, SessionId};
+use crate::id::{InstanceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
@@ -30,16 +30,9 @@ use crate::role::{
     SyncSet,
 };
 use crate::spec::{EngineKind, FailoverScope, LossBound, OnViolation, Policy, ServiceSpec};
-use crate::state::ReplicatedState;
 use crate::state::extras::SimulatedOutage;
 use crate::state::legacy::sentences::reason_at_level;
 use crate::state::session::SessionRow;
-use crate::state::tables::Tables;
-use crate::state::version::{LOSS_BOUND_MESSAGE_LEVEL, RENEWAL_REPORTS_LEVEL};
-
-/// Stands in for the row of a primary that has not renewed its lease since the cluster began to
-/// store renewal reports.
-static EMPTY_HOLDER_ROW: HolderRow = HolderRow { renewal: None, former: Vec::new() };
 
 /// A read-only view of all replicated state that is needed to decide whether a failover or
 /// switchover of one service may promote a candidate.
@@ -100,87 +93,6 @@ pub struct CompletenessFailure {
 }
 
 impl<'a> FailoverEvidence<'a> {
-    /// Collects the evidence about `service` from `state`. `approval` is the id of the approval
-    /// request that a promotion would rely on. Returns `None` if the service does not exist or has
-    /// no role row.
-    pub fn of(
-        state: &'a ReplicatedState,
-        service: &ServiceName,
-        approval: Option<Revision>,
-    ) -> Option<Self> {
-        let spec = &state.services().get(service)?.spec;
-        let role = state.roles().get(service)?.as_ref();
-        let operation = role.fence.as_ref().map(|fence| (service.clone(), fence.operation));
-        let operation = operation.and_then(|key| state.operations().get(&key));
-        let asked = operation.and_then(|row| row.approval.as_ref());
-        let approval = asked.filter(|asked| Some(asked.id) == approval);
-        Some(Self::from_tables(&state.tables, service, spec, role, approval))
-    }
-
-    /// Collects the evidence for the given `role`, which may be a modified copy that has not been
-    /// saved to `rows` yet.
-    pub(in crate::state) fn from_tables(
-        rows: &'a Tables,
-        service: &ServiceName,
-        spec: &'a ServiceSpec,
-        role: &'a ServiceRole,
-        approval: Option<&'a Approval>,
-    ) -> Self {
-        let kept = rows.cluster().feature_level >= RENEWAL_REPORTS_LEVEL;
-        let said = || rows.holders().get(service).map_or(&EMPTY_HOLDER_ROW, |row| &**row);
-        let said = kept.then(said);
-        let policy =
-            said.map_or_else(|| spec.policy.clone(), |said| said.policy_in_force(&spec.policy));
-        let outstanding = rows.outstanding().get(service).map(|row| &**row);
-        let level = rows.cluster().feature_level;
-        let fencing_evidence = rows.outs().get(service).map(|row| &**row);
-        let open = rows
-            .operations_of(service)
-            .rev()
-            .map(|(_, row)| row)
-            .take_while(|row| row.to.is_none());
-        let newest = role.operation.and_then(|id| rows.operations().get(&(service.clone(), id)));
-        let approval_candidate =
-            newest.and_then(|row| row.approval.as_ref()).map(|it| &it.candidate);
-        let is_denied = open
-            .filter_map(|row| row.approval.as_ref())
-            // Skip requests that the Raft leader withdrew by itself. Only a withdrawal by a lease
-            // renewal shows that the primary recovered, and cancels an earlier denial.
-            .filter(|asked| {
-                !asked.outlasts_renewals()
-                    || asked.terms.as_ref().is_some_and(|it| it.withdrawn.is_empty())
-            })
-            .take_while(|asked| asked.terms.as_ref().is_none_or(|it| it.withdrawn.is_empty()))
-            .any(Approval::is_denied);
-        let sessions = rows.sessions();
-        let is_automatic_failover =
-            newest.is_some_and(|row| row.is_automatic() && !row.kind.is_planned());
-        let extras = rows.extras().get(service).zip(role.operation);
-        let allowed_region = extras.and_then(|(extras, id)| extras.approved_region_of(id));
-        let planned = role.fence.as_ref().filter(|it| it.kind.is_planned()).map(|it| it.operation);
-        let drill = extras
-            .and_then(|(it, _)| it.staged.as_ref())
-            .filter(|it| Some(it.operation) == planned);
-        let branch = extras.and_then(|(it, _)| it.lineage.as_ref()?.find_by_epoch(role.epoch));
-        Self {
-            spec,
-            policy,
-            role,
-            sessions,
-            holder_row: said,
-            outstanding,
-            fencing_evidence,
-            approval,
-            approval_candidate,
-            is_denied,
-            is_automatic_failover,
-            allowed_region,
-            drill,
-            has_never_admitted_clients: branch.is_some_and(|it| it.name.is_none()),
-            level,
-        }
-    }
-
     /// Returns the last stored lease renewal. It belongs to an earlier primary if the current one
     /// has not confirmed its grant yet.
     pub(crate) fn last_renewal(&self) -> Option<&'a LastRenewal> {
@@ -276,40 +188,6 @@ impl<'a> FailoverEvidence<'a> {
                 || leaves_out(Mutant::WeakProvesNothing) && self.role.lapsed.is_some())
             && (self.holder_row.is_none() || unpaused)
             && (self.failsafe_promise().is_none() || self.has_failsafe_ended())
-    }
-
-    fn explain_missing_fencing_proof(&self, fence: &Fence, holder: &InstanceName) -> Reason {
-        let mut why = match fence.receipts.get(holder) {
-            Some(_) => vec![reason!(end_not_certain, holder)],
-            None => vec![reason!(no_stop_receipt, holder)],
-        };
-        for set in &self.role.ack_sets {
-            match set.fencing_quorum() {
-                None => why.push(reason_at_level(self.level, reason!(commits_may_be_unprotected))),
-                Some(_) if set.has_fencing_quorum(fence.receipts.keys()) => {}
-                Some(need) => {
-                    let have = fence.receipts.keys().filter(|name| set.members.contains(*name));
-                    why.push(reason!(too_few_receipts, have = have.count(), need, set));
-                }
-            }
-        }
-        if self.role.can_expiry_prove_fencing(self.policy.mode) {
-            why.push(match (self.role.lapsed, self.role.paused.is_some()) {
-                (None, _) => reason!(lease_not_lapsed),
-                (_, true) => reason!(lapse_under_pause),
-                (Some(FencerGuarantee::Weak), _) => reason!(lapse_of_weak_fencer),
-                _ if self.failsafe_promise().is_some() => {
-                    match Vec::from_iter(self.failsafe_witnesses()) {
-                        none if none.is_empty() => reason!(holds_alone, holder),
-                        witnesses => reason!(holds_by_witnesses, holder, witnesses),
-                    }
-                }
-                _ => reason!(lapse_after_paused_renewal),
-            });
-        }
-        why.extend(self.may_commit_without_standbys().then_some(reason!(unprotected_in_pause)));
-        why.extend(self.explain_missing_remote_proof());
-        reason!(several, reasons = why)
     }
 
     /// Returns the proof that `candidate` has every commit that may have been acknowledged, or that
@@ -532,21 +410,6 @@ impl<'a> FailoverEvidence<'a> {
     pub(crate) fn wal_position_of(&self, instance: &InstanceName) -> Option<Position> {
         let proof = self.role.fence.as_ref()?.receipts.get(instance);
         proof.or_else(|| self.role.untrusted_receipt(instance))?.position
-    }
-
-    pub(super) fn explain_excess_loss(&self, loss: DataLoss) -> Reason {
-        let bound = &self.policy.loss_bound;
-        let bytes = match bound.max_bytes {
-            LossBound::ANY_BYTES if self.level >= LOSS_BOUND_MESSAGE_LEVEL => Reason::NONE,
-            most => reason!(and_bytes, most),
-        };
-        reason!(
-            loss_above_bound,
-            ms = loss.ms,
-            bytes = loss.bytes,
-            most_ms = bound.max_ms,
-            most_bytes = bytes
-        )
     }
 
     /// Checks the candidate eligibility rule (D4): `candidate` must be allowed to be primary, and

@@ -11,10 +11,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::approval_request::ApprovalTerms;
-use crate::calendar::TimeSpan;
 use crate::id::{Epoch, InstanceName, Locality, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
-use crate::reason;
 use crate::reason::Reason;
 use crate::role::{
     CompletenessProof, DataIdentity, DataLoss, DesiredRole, Directive, DirectiveNumber, FenceKind,
@@ -22,7 +20,7 @@ use crate::role::{
 };
 use crate::spec::ReplicationMode;
 use crate::state::legacy::approval::StoredApproval;
-use crate::state::version::{EVIDENCE_LEVEL, RENEWAL_REPORTS_LEVEL};
+use crate::state::version::RENEWAL_REPORTS_LEVEL;
 use crate::time::WallMs;
 
 /// The replicated state of one service's primary, standbys and role change in progress. It is
@@ -267,57 +265,6 @@ pub struct RoleOperation {
     pub approval: Option<Approval>,
 }
 
-impl RoleOperation {
-    /// Returns true if this is a failover that has been announced but has not begun fencing, for
-    /// example because it awaits cross-region approval (H3).
-    pub fn is_announced_failover(&self) -> bool {
-        self.phase == RoleChangePhase::Prepare && !self.kind.is_planned()
-    }
-
-    /// Returns true if a coordinator, and not an operator, started the operation.
-    pub fn is_automatic(&self) -> bool {
-        self.by.starts_with("node/")
-    }
-
-    /// Returns the periods in which the operation waited for approval. A wait that is still in
-    /// progress ends at `now`.
-    pub fn approval_spans(&self, now: WallMs) -> impl Iterator<Item = TimeSpan> + '_ {
-        let asks_first =
-            !self.kind.is_planned() && (self.is_automatic() || self.approval.is_some());
-        let ends = self.history.iter().skip(1).map(|(.., at)| *at).chain([now]);
-        self.history.iter().zip(ends).filter_map(move |((phase, _, from), until)| {
-            let waits = *phase == RoleChangePhase::Approval
-                || *phase == RoleChangePhase::Prepare && asks_first;
-            waits.then_some(TimeSpan { from: *from, until })
-        })
-    }
-
-    /// Returns how the operation missed its goal, for example by promoting an instance other than
-    /// the requested one. Returns `None` if it has not missed its goal or has not chosen a primary.
-    /// An automatic failover reaches its goal by promoting any instance.
-    pub fn missed_goal(&self) -> Option<Reason> {
-        self.missed_goal_at_level(EVIDENCE_LEVEL)
-    }
-
-    /// Returns how the operation missed its goal, by the rules of the given feature level. Below
-    /// `EVIDENCE_LEVEL`, returning the role to the old primary counts as a miss in the audit chain
-    /// even if that primary was the requested target.
-    pub(super) fn missed_goal_at_level(&self, level: u32) -> Option<Reason> {
-        let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
-        let was_promoted = self.history.iter().any(|(phase, ..)| *phase == RoleChangePhase::Repair);
-        let is_last_copy = self.approval.as_ref().is_some_and(Approval::is_about_last_copy);
-        let is_requested_target =
-            level >= EVIDENCE_LEVEL && self.kind.requested_candidate() == Some(to);
-        let is_back = self.from.as_ref() == Some(to) && !is_requested_target;
-        match self.kind.requested_candidate().filter(|requested| is_asked && *requested != to) {
-            Some(requested) => Some(reason!(missed_wanted, wanted = requested, to)),
-            None if is_asked && is_back && !is_last_copy => Some(reason!(missed_back_to_old, to)),
-            None => (self.phase.is_finished() && !was_promoted)
-                .then(|| reason!(missed_not_promoted, to)),
-        }
-    }
-}
-
 /// A request for approvers to allow the promotion of a candidate, together with their decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "StoredApproval", into = "StoredApproval")]
@@ -552,55 +499,6 @@ pub struct UntrustedAdmission {
     /// does not count as a proof.
     #[n(3)]
     pub receipt: Option<Receipt>,
-}
-
-impl ServiceRole {
-    /// Returns true if the instance was admitted from quarantine, and may therefore lack commits
-    /// that it acknowledged as a synchronous standby.
-    pub fn has_untrusted_data(&self, name: &InstanceName) -> bool {
-        self.instances.get(name).is_some_and(|row| row.doubt.is_some())
-    }
-
-    /// Returns the admission from quarantine that makes this instance's fence acknowledgements
-    /// worthless as proofs, if there is one. An instance that became primary after its admission is
-    /// trusted for its own epoch, so the result is then `None`.
-    pub fn untrusted_admission(&self, name: &InstanceName) -> Option<&UntrustedAdmission> {
-        let doubt = self.instances.get(name)?.doubt.as_ref()?;
-        let is_holder = self.holder.as_ref() == Some(name) || leaves_out(Mutant::DoubtUntilCovered);
-        let is_granted = is_holder && doubt.since < self.epoch.revision;
-        (!is_granted).then_some(doubt)
-    }
-
-    /// Returns the acknowledgement of the open fence from an instance that was admitted from
-    /// quarantine.
-    pub fn untrusted_receipt(&self, name: &InstanceName) -> Option<&Receipt> {
-        let fence = self.fence.as_ref()?.fence;
-        self.untrusted_admission(name)?.receipt.as_ref().filter(|receipt| receipt.fence == fence)
-    }
-
-    /// Returns true if the open fence accepts agent starts that would otherwise be quarantined, for
-    /// last copy recovery (B3b).
-    pub fn admits_quarantined(&self) -> bool {
-        self.fence.as_ref().is_some_and(|fence| fence.admits.is_some())
-    }
-
-    /// Returns true if the instance was admitted from quarantine after the current primary was
-    /// chosen.
-    pub(super) fn is_provisionally_admitted(&self, name: &InstanceName) -> bool {
-        self.untrusted_admission(name).is_some_and(|doubt| doubt.since > self.epoch.revision)
-    }
-
-    /// Returns the instances that were admitted during an aborted fence to quarantine. No promotion
-    /// was approved, so their data must not be used for a primary or a standby.
-    pub(super) fn quarantine_again(&mut self, revision: Revision) {
-        let epoch = self.epoch;
-        for row in self.instances.values_mut() {
-            if let Some(doubt) = row.doubt.take_if(|doubt| doubt.since > epoch.revision) {
-                row.quarantined = Some(doubt.why);
-                row.directive = Directive { epoch, revision, order: DesiredRole::Quarantined };
-            }
-        }
-    }
 }
 
 impl Approval {
