@@ -182,7 +182,10 @@ impl<'l> ReconcilePass<'l> {
         fence: &Fence,
         since: Micros,
     ) -> Option<ReconcileAction> {
-        let is_such = matches!(&fence.kind, FenceKind::Failover { verdict, .. } if verdict == SAME_PRIMARY_VERDICT);
+        let keeps_same_primary = matches!(
+            &fence.kind,
+            FenceKind::Failover { verdict, .. } if verdict == SAME_PRIMARY_VERDICT
+        );
         let waits = || {
             ReconcileAction::Wait(
                 "waiting for the primary to stop before it restarts as primary (in a new \
@@ -190,7 +193,7 @@ impl<'l> ReconcilePass<'l> {
                     .to_owned(),
             )
         };
-        (is_such && since < SAME_PRIMARY_STOP_TIMEOUT).then(|| {
+        (keeps_same_primary && since < SAME_PRIMARY_STOP_TIMEOUT).then(|| {
             self.reinstate_old_primary(fence, REINSTATE_AFTER, false).unwrap_or_else(waits)
         })
     }

@@ -9,25 +9,30 @@
 //! primary's failsafe mode, which the state machine cannot time. See the failsafe expiry (K6) and
 //! witness fencing (K8) rules, `obtain_fencing_proof` and `await_former_primary`.
 //!
-//! | Situation | Commands proposed |
-//! |---|---|
-//! | No primary, and all instances have reported | `GrantFirst` |
-//! | No primary, and the former primary does not report | `FenceFormer`, `OutwaitFormer`, then as for any fence |
-//! | A takeover from an external primary has begun | `TakeOver` |
-//! | The primary has failed, a candidate exists, and the policy allows a failover | `OpenFence` |
-//! | The same, but during a freeze window or if the policy requires approval | `HoldBack`, `AskFirst` |
-//! | The same, but the primary still runs and the loss would exceed the bound | `AskFirst` |
-//! | Candidates remain only in another region | `PlanFailover`, then `RequestApproval` |
-//! | Standbys start or stop streaming | `ChangeSet` |
-//! | Commits start or stop skipping the synchronous standbys | `RecordProtection` |
-//! | A switchover is announced | `OpenFence` after the primary's checkpoint, or `CloseFence` |
-//! | The same, and the policy waits for routers | first `CloseRoutes`, until the routers have left or time is up |
-//! | A fence is open, and acknowledgements arrive | `Cut`, `Fetch`, `RequestApproval`, `LapseHold`, `BeginHook`, `GrantRole`; or `CloseFence`, `TakeOver` |
-//! | The new primary is promoted, or its standbys are back | `AdvanceOperation` |
-//! | The archive has a timeline that a promotion could reuse | `SkipTimeline` |
-//! | An agent is lost during a cutover | `GiveUp`, or `Grant` after the data swap |
-//! | Maintenance is pending, or a replication stream has an outdated name | `Permit` if the instance can be stopped safely, then `Advance` |
-//! | The primary's host is shutting down | `PlanSwitchover` |
+//! The leader proposes these commands in each situation:
+//!
+//! - No primary, and all instances have reported: `GrantFirst`.
+//! - No primary, and the former primary does not report: `FenceFormer`, `OutwaitFormer`, then as
+//!   for any fence.
+//! - A takeover from an external primary has begun: `TakeOver`.
+//! - The primary has failed, a candidate exists, and the policy allows a failover: `OpenFence`.
+//! - The same, but during a freeze window or if the policy requires approval: `HoldBack`,
+//!   `AskFirst`.
+//! - The same, but the primary still runs and the loss would exceed the bound: `AskFirst`.
+//! - Candidates remain only in another region: `PlanFailover`, then `RequestApproval`.
+//! - Standbys start or stop streaming: `ChangeSet`.
+//! - Commits start or stop skipping the synchronous standbys: `RecordProtection`.
+//! - A switchover is announced: `OpenFence` after the primary's checkpoint, or `CloseFence`.
+//! - The same, and the policy waits for routers: first `CloseRoutes`, until the routers have left
+//!   or time is up.
+//! - A fence is open, and acknowledgements arrive: `Cut`, `Fetch`, `RequestApproval`, `LapseHold`,
+//!   `BeginHook`, `GrantRole`; or `CloseFence`, `TakeOver`.
+//! - The new primary is promoted, or its standbys are back: `AdvanceOperation`.
+//! - The archive has a timeline that a promotion could reuse: `SkipTimeline`.
+//! - An agent is lost during a cutover: `GiveUp`, or `Grant` after the data swap.
+//! - Maintenance is pending, or a replication stream has an outdated name: `Permit` if the instance
+//!   can be stopped safely, then `Advance`.
+//! - The primary's host is shutting down: `PlanSwitchover`.
 
 mod approval_candidate;
 mod approval_requests;

@@ -6,15 +6,16 @@
 //! standby restored from an old disk image could vouch for commits that it no longer has. If the
 //! instance is the primary, a valid start may also bind the agent's session to the primary's lease.
 //!
-//! With a recorded counter of n:
+//! With a recorded counter of n, the result depends on what the agent presents:
 //!
-//! | The agent presents | Result |
-//! |---|---|
-//! | counter n and a new nonce | the next start; the counter becomes n + 1 |
-//! | counter n or n - 1 and the same nonce | a retry of the same start, after a lost reply or with a new session |
-//! | counter 0, a new disk and new data, and it is in no outstanding sync set | a fresh instance; the counter becomes 1 |
-//! | anything else, or it has forgotten a durable promise | quarantine |
-//! | the same, but with data and during last copy recovery (B3b) | admitted as untrusted; the counter moves above both values |
+//! - Counter n and a new nonce: the next start; the counter becomes n + 1.
+//! - Counter n or n - 1 and the same nonce: a retry of the same start, after a lost reply or with a
+//!   new session.
+//! - Counter 0, a new disk and new data, and it is in no outstanding sync set: a fresh instance;
+//!   the counter becomes 1.
+//! - Anything else, or it has forgotten a durable promise: quarantine.
+//! - The same, but with data and during last copy recovery (B3b): admitted as untrusted; the
+//!   counter moves above both values.
 //!
 //! A new quarantine changes the state, so its reply is `Reply::StartQuarantined` and not a
 //! rejection. A start of an instance that is already quarantined is rejected.

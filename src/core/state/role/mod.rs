@@ -17,21 +17,22 @@
 //! # Map
 //!
 //! - Stored state: `row` defines the rows, `holder` keeps the primary's last lease renewal, and
-//!   `invariants` checks the rows.
-//! - Proofs: `grant_checks` has the three conditions of a grant, and `loss` computes the possible
-//!   data loss. `fencing_evidence` proves fencing by a timeout or a fence hook, and `witnesses` by
-//!   the promises in a lease renewal.
-//! - Startup: `start` validates the start of an agent, and `first_grant` validates the first
+//!   `invariants` checks the rows. `operation_status` interprets the record of a role change.
+//! - Proofs: `grant_checks` has the three conditions of a grant. `collect_evidence` gathers their
+//!   input, and `missing_proof` explains a refusal. `loss` computes the possible data loss.
+//!   `fencing_evidence` proves fencing by a timeout or a fence hook, and `witnesses` by the
+//!   promises in a lease renewal.
+//! - Startup: `agent_start` validates the start of an agent, and `first_grant` validates the first
 //!   primary.
-//! - Role changes: `plan` prepares a switchover, `fence` opens, advances and aborts a fence,
-//!   `receipt` records fence acknowledgements, and `grant` starts the next epoch. `operation`
-//!   records the promotion, the later phases and pauses.
-//! - Replication: `set` changes the set of synchronous standbys. `outstanding` tracks what stays at
-//!   risk until a new primary has replicated its data to the new set.
-//! - Approvals: `question` creates approval requests, and `vote` records the answers.
-//! - Recovery: `replace` handles a lost host, `last_copy` promotes quarantined data, and
-//!   `check_primary_before_delete` fails over from a primary that a restored Raft log has lost
-//!   track of.
+//! - Role changes: `announcement` prepares a role change, `fence` opens, advances and aborts a
+//!   fence, `receipt` records fence acknowledgements, and `grant` starts the next epoch.
+//!   `operation` records the promotion, the later phases and pauses.
+//! - Replication: `sync_set` changes the set of synchronous standbys. `outstanding` tracks what
+//!   stays at risk until a new primary has replicated its data to the new set.
+//! - Approvals: `approval_request` creates approval requests, and `vote` records the answers.
+//! - Recovery: `replace_host` handles a lost host. `last_copy` promotes quarantined data, and
+//!   `untrusted_data` keeps that data out of the proofs. `former_primary` fails over from a primary
+//!   that a restored Raft log has lost track of.
 //! - External primaries: `external_primary` follows and takes over a primary that Regent does not
 //!   manage, and `external_source` defines its row.
 //! - `lifecycle` updates roles when a session ends, a service changes, or a new cluster incarnation

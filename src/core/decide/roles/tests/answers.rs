@@ -199,7 +199,12 @@ proptest! {
     fn the_role_moves_exactly_when_two_named_people_allow_an_unproven_fence(
         says in prop::collection::vec((
             prop::sample::select(vec!["ann", "bob", "cy", "eve"]),
-            prop::sample::select(vec![VoteChoice::Yes, VoteChoice::YesUnproven, VoteChoice::YesUnproven, VoteChoice::Withdraw]),
+            prop::sample::select(vec![
+                VoteChoice::Yes,
+                VoteChoice::YesUnproven,
+                VoteChoice::YesUnproven,
+                VoteChoice::Withdraw,
+            ]),
         ), 0..12),
     ) {
         let (mut bench, mut last) = (Bench::without_eu(two_of_three), std::collections::BTreeMap::new());
