@@ -26,10 +26,10 @@ impl<'a> FailoverEvidence<'a> {
     ) -> Option<Self> {
         let spec = &state.services().get(service)?.spec;
         let role = state.roles().get(service)?.as_ref();
-        let operation = role.fence.as_ref().map(|fence| (service.clone(), fence.operation));
-        let operation = operation.and_then(|key| state.operations().get(&key));
-        let asked = operation.and_then(|row| row.approval.as_ref());
-        let approval = asked.filter(|asked| Some(asked.id) == approval);
+        let key = role.fence.as_ref().map(|fence| (service.clone(), fence.operation));
+        let operation = key.and_then(|key| state.operations().get(&key));
+        let request = operation.and_then(|row| row.approval.as_ref());
+        let approval = request.filter(|request| Some(request.id) == approval);
         Some(Self::from_tables(&state.tables, service, spec, role, approval))
     }
 
@@ -42,48 +42,37 @@ impl<'a> FailoverEvidence<'a> {
         role: &'a ServiceRole,
         approval: Option<&'a Approval>,
     ) -> Self {
-        let kept = rows.cluster().feature_level >= RENEWAL_REPORTS_LEVEL;
-        let said = || rows.holders().get(service).map_or(&EMPTY_HOLDER_ROW, |row| &**row);
-        let said = kept.then(said);
-        let policy =
-            said.map_or_else(|| spec.policy.clone(), |said| said.policy_in_force(&spec.policy));
-        let outstanding = rows.outstanding().get(service).map(|row| &**row);
         let level = rows.cluster().feature_level;
+        let stored_holder_row =
+            || rows.holders().get(service).map_or(&EMPTY_HOLDER_ROW, |row| &**row);
+        let holder_row = (level >= RENEWAL_REPORTS_LEVEL).then(stored_holder_row);
+        let policy = match holder_row {
+            Some(row) => row.policy_in_force(&spec.policy),
+            None => spec.policy.clone(),
+        };
+        let outstanding = rows.outstanding().get(service).map(|row| &**row);
         let fencing_evidence = rows.outs().get(service).map(|row| &**row);
-        let open = rows
-            .operations_of(service)
-            .rev()
-            .map(|(_, row)| row)
-            .take_while(|row| row.to.is_none());
         let newest = role.operation.and_then(|id| rows.operations().get(&(service.clone(), id)));
         let approval_candidate =
-            newest.and_then(|row| row.approval.as_ref()).map(|it| &it.candidate);
-        let is_denied = open
-            .filter_map(|row| row.approval.as_ref())
-            // Skip requests that the Raft leader withdrew by itself. Only a withdrawal by a lease
-            // renewal shows that the primary recovered, and cancels an earlier denial.
-            .filter(|asked| {
-                !asked.outlasts_renewals()
-                    || asked.terms.as_ref().is_some_and(|it| it.withdrawn.is_empty())
-            })
-            .take_while(|asked| asked.terms.as_ref().is_none_or(|it| it.withdrawn.is_empty()))
-            .any(Approval::is_denied);
+            newest.and_then(|row| row.approval.as_ref()).map(|request| &request.candidate);
+        let is_denied = is_failover_denied(rows, service);
         let sessions = rows.sessions();
         let is_automatic_failover =
             newest.is_some_and(|row| row.is_automatic() && !row.kind.is_planned());
         let extras = rows.extras().get(service).zip(role.operation);
         let allowed_region = extras.and_then(|(extras, id)| extras.approved_region_of(id));
-        let planned = role.fence.as_ref().filter(|it| it.kind.is_planned()).map(|it| it.operation);
-        let drill = extras
-            .and_then(|(it, _)| it.staged.as_ref())
-            .filter(|it| Some(it.operation) == planned);
-        let branch = extras.and_then(|(it, _)| it.lineage.as_ref()?.find_by_epoch(role.epoch));
+        let switchover = role.fence.as_ref().filter(|fence| fence.kind.is_planned());
+        let switchover_id = switchover.map(|fence| fence.operation);
+        let outage = extras.and_then(|(extras, _)| extras.staged.as_ref());
+        let drill = outage.filter(|outage| Some(outage.operation) == switchover_id);
+        let branch =
+            extras.and_then(|(extras, _)| extras.lineage.as_ref()?.find_by_epoch(role.epoch));
         Self {
             spec,
             policy,
             role,
             sessions,
-            holder_row: said,
+            holder_row,
             outstanding,
             fencing_evidence,
             approval,
@@ -92,8 +81,30 @@ impl<'a> FailoverEvidence<'a> {
             is_automatic_failover,
             allowed_region,
             drill,
-            has_never_admitted_clients: branch.is_some_and(|it| it.name.is_none()),
+            has_never_admitted_clients: branch.is_some_and(|branch| branch.name.is_none()),
             level,
         }
     }
+}
+
+/// Returns true if approvers have denied a failover since the current primary was chosen, and no
+/// lease renewal has withdrawn that request or a later one.
+fn is_failover_denied(rows: &Tables, service: &ServiceName) -> bool {
+    let newest_first = rows.operations_of(service).rev().map(|(_, row)| row);
+    let since_last_grant = newest_first.take_while(|row| row.to.is_none());
+    for request in since_last_grant.filter_map(|row| row.approval.as_ref()) {
+        let is_withdrawn = request.terms.as_ref().map(|terms| !terms.withdrawn.is_empty());
+        // Skip requests that the Raft leader withdrew by itself. Only a withdrawal by a lease
+        // renewal shows that the primary recovered, and cancels an earlier denial.
+        if request.outlasts_renewals() && is_withdrawn != Some(false) {
+            continue;
+        }
+        if is_withdrawn == Some(true) {
+            return false;
+        }
+        if request.is_denied() {
+            return true;
+        }
+    }
+    false
 }

@@ -42,34 +42,41 @@ pub(in crate::state) fn open(
     let planned = kind.is_planned();
     // If the role change was announced earlier, it keeps that operation id, whether an operator or
     // a coordinator proposes the fence.
-    let prepared = announcement::operation_to_continue(tx, name, &role, &kind)?;
-    if prepared.is_none() {
+    let announced = announcement::operation_to_continue(tx, name, &role, &kind)?;
+    if announced.is_none() {
         require_not_paused(tx, &role)?;
     }
     check_kind(&service.spec, &role, &kind)?;
     // Under the route freshness rule (S8), a switchover that waits for routers may fence only after
     // the write route is closed. This is checked here because a verified promotion can reopen the
     // route while this command is in flight.
-    let awaits = service.spec.policy.await_routers.percent > 0;
-    if planned && awaits && role.routes_open && !leaves_out(Mutant::RoutesFirst) {
+    let awaits_routers = service.spec.policy.await_routers.percent > 0;
+    if planned && awaits_routers && role.routes_open && !leaves_out(Mutant::RoutesFirst) {
         let why = reason!(routers_leave_first);
         return Err(rule_violation(RoleRule::WrongPhase, why));
     }
     let fence = tx.revision;
-    let end_of_last = match prepared {
+    let superseded = match announced {
         Some(_) => None,
         None => finish_previous_operation(tx, name, &role),
     };
     let outcome = reason!(fenced, fence, kind = kind.name(), holder);
-    let (key, mut row) = prepared.unwrap_or_else(|| {
+    let (key, mut row) = announced.unwrap_or_else(|| {
         let row = new_operation(tx, kind.clone(), Some(holder.clone()), reason.clone());
         ((name.clone(), fence), row)
     });
     enter_phase(tx, &mut row, RoleChangePhase::Fence);
     let operation = key.1;
     let receipts = std::collections::BTreeMap::new();
-    let (uncut, taken_over) = (planned, None);
-    role.fence = Some(Fence { fence, operation, kind, uncut, taken_over, receipts, admits: None });
+    role.fence = Some(Fence {
+        fence,
+        operation,
+        kind,
+        uncut: planned,
+        taken_over: None,
+        receipts,
+        admits: None,
+    });
     role.operation = Some(operation);
     role.routes_open = false;
     if planned {
@@ -78,7 +85,7 @@ pub(in crate::state) fn open(
         fence_all(&mut role, &holder, fence);
     }
     save_role(tx, name, role);
-    if let Some((key, row)) = end_of_last {
+    if let Some((key, row)) = superseded {
         tx.set_operation(&key, Some(row));
     }
     tx.set_operation(&key, Some(row));
@@ -167,8 +174,8 @@ pub(super) fn finish_previous_operation(
 
 pub(super) fn prune_operations(tx: &mut Transaction<'_>, name: &ServiceName) {
     let ids: Vec<_> = tx.tables().operations_of(name).map(|(id, _)| id).collect();
-    let many = ids.len().saturating_sub(MAX_OPERATIONS_PER_SERVICE);
-    for id in ids.into_iter().take(many) {
+    let excess = ids.len().saturating_sub(MAX_OPERATIONS_PER_SERVICE);
+    for id in ids.into_iter().take(excess) {
         tx.set_operation(&(name.clone(), id), None);
     }
 }
@@ -216,9 +223,9 @@ pub(super) fn detach_after_shutdown(
     if !open.uncut {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
-    let resigned = primary_stop_proof(&role) == Some(FenceAckKind::Resigned)
+    let has_shut_down = primary_stop_proof(&role) == Some(FenceAckKind::Resigned)
         || leaves_out(Mutant::CutAfterResign);
-    let Some(holder) = role.holder.clone().filter(|_| resigned) else {
+    let Some(holder) = role.holder.clone().filter(|_| has_shut_down) else {
         let why = reason!(not_resigned);
         return Err(rule_violation(RoleRule::NotOut, why));
     };
@@ -279,11 +286,8 @@ pub(super) fn convert_to_failover(
         // If an operator asked for the failover, the switchover's target stays the requested
         // candidate. An automatic failover drops the target, so that it does not wait for one
         // particular instance.
-        let to = open
-            .kind
-            .requested_candidate()
-            .filter(|_| tx.principal.role != AccessRole::Node)
-            .cloned();
+        let is_operator = tx.principal.role != AccessRole::Node;
+        let to = if is_operator { open.kind.requested_candidate().cloned() } else { None };
         open.kind = FenceKind::Failover { verdict, to };
     }
     fence_all(&mut role, &holder, fence);
@@ -305,14 +309,15 @@ pub(super) fn fetch(
 ) -> Result<Reply, Rejection> {
     let (_, mut role) = load_role(tx, name)?;
     let open = require_open_fence(&role, fence)?;
-    let recruit = |who: &InstanceName| -> Result<Position, Rejection> {
+    let final_position_of = |who: &InstanceName| -> Result<Position, Rejection> {
         let receipt =
             open.receipts.get(who).filter(|receipt| receipt.proof == FenceAckKind::Recruited);
         receipt.and_then(|receipt| receipt.position).ok_or_else(|| {
             rule_violation(RoleRule::NotFree, reason!(no_recruit, instance = who, fence))
         })
     };
-    let (own, source) = (recruit(to)?, recruit(&from)?);
+    let own = final_position_of(to)?;
+    let source = final_position_of(&from)?;
     if own.covers(&source) {
         let why = reason!(not_ahead, from, to);
         return Err(rule_violation(RoleRule::NotFree, why));
@@ -357,14 +362,14 @@ pub(super) fn close(
     }
     // A primary that is quarantined, or that the abort quarantines again, does not resume its role.
     // Its expired lease is therefore no reason to reject the abort.
-    let is_suspect = |holder: &InstanceName| {
-        let row = role.instances.get(holder);
-        role.is_provisionally_admitted(holder)
-            || role.admits_quarantined() && row.is_some_and(|it| it.quarantined.is_some())
+    let stays_quarantined = |holder: &InstanceName| {
+        let is_quarantined =
+            role.instances.get(holder).is_some_and(|row| row.quarantined.is_some());
+        role.is_provisionally_admitted(holder) || (role.admits_quarantined() && is_quarantined)
     };
     let has_lapsed =
         role.can_expiry_prove_fencing(service.spec.policy.mode) && role.lapsed.is_some();
-    if has_lapsed && !role.holder.as_ref().is_some_and(is_suspect) {
+    if has_lapsed && !role.holder.as_ref().is_some_and(stays_quarantined) {
         let why = reason!(primary_has_lapsed);
         return Err(rule_violation(RoleRule::TooLate, why));
     }

@@ -122,8 +122,7 @@ impl FailoverEvidence<'_> {
     /// Returns the reason why waiting proves nothing, for example because the primary has no
     /// failsafe time limit.
     pub fn failsafe_limit_ms(&self) -> Result<u64, Reason> {
-        let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch);
-        let last = last.ok_or(reason!(no_renewal_in_epoch))?;
+        let last = self.renewal_in_epoch().ok_or(reason!(no_renewal_in_epoch))?;
         if last.report.armed != FencerGuarantee::Armed {
             return Err(reason!(fencer_weak));
         }
@@ -142,8 +141,8 @@ impl FailoverEvidence<'_> {
     /// epoch, or 0 if there were none. Returns `None` if one of them had no known limit.
     pub(crate) fn earlier_fencer_limit_ms(&self) -> Option<u64> {
         let earlier = self.fencing_evidence.and_then(|row| row.earlier);
-        let earlier =
-            earlier.filter(|it| it.epoch == self.role.epoch && !leaves_out(Mutant::HoldOfEachRun));
+        let earlier = earlier
+            .filter(|runs| runs.epoch == self.role.epoch && !leaves_out(Mutant::HoldOfEachRun));
         earlier.map_or(Some(0), |runs| runs.limit_ms)
     }
 
@@ -151,23 +150,22 @@ impl FailoverEvidence<'_> {
     /// stopped, because its lease or its failsafe time limit has expired. Returns `None` if it may
     /// run indefinitely.
     pub fn stops_after_ms(&self) -> Option<u64> {
-        let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch)?;
-        let lapses = self.can_fence_by_lease_expiry() && self.failsafe_promise().is_none();
-        lapses.then_some(last.ttl_ms).or(self.failsafe_limit_ms().ok())
+        let last = self.renewal_in_epoch()?;
+        let stops_at_lease_expiry =
+            self.can_fence_by_lease_expiry() && self.failsafe_promise().is_none();
+        stops_at_lease_expiry.then_some(last.ttl_ms).or(self.failsafe_limit_ms().ok())
     }
 
     /// Returns true if the expiry of the primary's lease, past or future, can count as a fencing
     /// proof. The fencer must be guaranteed to kill the server, the service must not be paused, and
     /// commits must be able to complete without a standby.
     pub fn can_fence_by_lease_expiry(&self) -> bool {
-        let armed = self.role.lease.as_ref().map(|lease| lease.fencer).or(self.role.lapsed);
-        self.last_renewal().filter(|last| last.epoch == self.role.epoch).is_some_and(|last| {
-            self.role.can_expiry_prove_fencing(self.policy.mode)
-                && (armed, last.report.armed)
-                    == (Some(FencerGuarantee::Armed), FencerGuarantee::Armed)
-                && self.role.paused.is_none()
-                && last.report.pause.is_none()
-        })
+        let fencer = self.role.lease.as_ref().map(|lease| lease.fencer).or(self.role.lapsed);
+        let Some(last) = self.renewal_in_epoch() else { return false };
+        let is_armed =
+            fencer == Some(FencerGuarantee::Armed) && last.report.armed == FencerGuarantee::Armed;
+        let is_unpaused = self.role.paused.is_none() && last.report.pause.is_none();
+        self.role.can_expiry_prove_fencing(self.policy.mode) && is_armed && is_unpaused
     }
 
     /// Returns the time at which the primary's failsafe mode ended, on its own clock, if that
@@ -180,14 +178,12 @@ impl FailoverEvidence<'_> {
     /// Returns the time, on the primary's clock, at which its failsafe mode ends unless another
     /// lease renewal is committed. Returns `None` if no time limit is certain to apply.
     pub(crate) fn failsafe_end(&self) -> Option<HolderInstant> {
-        self.recorded_failsafe_expiry().or_else(|| {
-            Some(
-                self.last_renewal()?
-                    .report
-                    .sent
-                    .plus(ClockMargins::PRODUCTION.shortened_ttl(self.failsafe_limit_ms().ok()?)),
-            )
-        })
+        if let Some(end) = self.recorded_failsafe_expiry() {
+            return Some(end);
+        }
+        let renewal_sent_at = self.last_renewal()?.report.sent;
+        let limit_ms = self.failsafe_limit_ms().ok()?;
+        Some(renewal_sent_at.plus(ClockMargins::PRODUCTION.shortened_ttl(limit_ms)))
     }
 
     /// Returns the most recent call of the fence hook, if it was made for the open fence.
@@ -211,7 +207,7 @@ impl FailoverEvidence<'_> {
     /// Explains why neither the failsafe time limit nor the fence hook proves yet that the old
     /// primary has stopped. A mechanism that is not in use is not mentioned.
     pub(super) fn explain_missing_remote_proof(&self) -> Vec<Reason> {
-        let hold = match self.failsafe_limit_ms() {
+        let failsafe = match self.failsafe_limit_ms() {
             Ok(ms) => Some(reason!(hold_not_over, ms)),
             Err(why) => (self.spec.policy.placement.hold_limit_ms > 0)
                 .then(|| reason!(time_proves_nothing, why)),
@@ -220,7 +216,7 @@ impl FailoverEvidence<'_> {
             None => reason!(hook_runs),
             Some((_, detail)) => reason!(hook_failed, detail),
         });
-        hold.into_iter().chain(hook).collect()
+        failsafe.into_iter().chain(hook).collect()
     }
 
     /// Checks that no running fence hook targets the host of `instance`. Under the verified fence
@@ -228,8 +224,8 @@ impl FailoverEvidence<'_> {
     /// could power off the new primary.
     pub(super) fn check_no_running_hook(&self, instance: &InstanceName) -> Result<(), Reason> {
         let call = self.fencing_evidence.and_then(|row| row.call.as_ref());
-        let runs = call.is_some_and(|call| call.end.is_none() && call.instance == *instance);
-        if runs && !leaves_out(Mutant::HookEnds) {
+        let is_running = call.is_some_and(|call| call.end.is_none() && call.instance == *instance);
+        if is_running && !leaves_out(Mutant::HookEnds) {
             return Err(reason!(hook_may_strike, instance));
         }
         Ok(())
@@ -277,11 +273,12 @@ pub(super) fn record_fencer_change(
     instance: &InstanceName,
     start: &AgentStart,
 ) {
-    let is_other = role.instances.get(instance).is_some_and(|row| row.run != start.run);
-    let is_kept =
+    let has_new_fencer = role.instances.get(instance).is_some_and(|row| row.run != start.run);
+    let tracks_fencers =
         tx.feature_level() >= REGIONS_LEVEL && spec.policy.mode == ReplicationMode::Quorum;
     let case = FailoverEvidence::from_tables(tx.tables(), &spec.name, spec, role, None);
-    if is_kept && is_other && role.holder.as_ref() == Some(instance) && case.is_grant_confirmed() {
+    let is_primary = role.holder.as_ref() == Some(instance);
+    if tracks_fencers && has_new_fencer && is_primary && case.is_grant_confirmed() {
         let earlier =
             EarlierFencerRuns { epoch: role.epoch, limit_ms: case.failsafe_limit_ms().ok() };
         update_row(tx, &spec.name, |row| row.earlier = Some(earlier));
@@ -305,13 +302,16 @@ pub(super) fn record_failsafe_expiry(
     let (service, role) = load_role(tx, name)?;
     require_open_fence(&role, fence)?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
-    let is_last = case
+    let saw_last_renewal = case
         .last_renewal()
         .is_some_and(|last| (last.session, last.number) == (seen.session, seen.seen));
-    if let (Some(last), Some(_)) = (case.last_renewal(), case.failsafe_promise()) {
-        let (limit_ms, receipts) = (last.ttl_ms, &require_open_fence(&role, fence)?.receipts);
+    if let Some(last) = case.last_renewal()
+        && case.failsafe_promise().is_some()
+    {
+        let limit_ms = last.ttl_ms;
+        let receipts = &require_open_fence(&role, fence)?.receipts;
         let witness = case.failsafe_witnesses().find(|name| receipts.contains_key(*name));
-        if witness.is_none() || !is_last || waited_ms < limit_ms {
+        if witness.is_none() || !saw_last_renewal || waited_ms < limit_ms {
             return Err(rule_violation(RoleRule::NotOut, reason!(witness_not_awaited, limit_ms)));
         }
         update_row(tx, name, |row| row.witnessed = Some(fence));
@@ -322,7 +322,8 @@ pub(super) fn record_failsafe_expiry(
     }
     let limit_ms =
         case.failsafe_limit_ms().map_err(|why| rule_violation(RoleRule::NotOut, why.to_owned()))?;
-    let Some(end) = case.failsafe_end().filter(|_| is_last && waited_ms >= limit_ms) else {
+    let has_waited = saw_last_renewal && waited_ms >= limit_ms;
+    let Some(end) = case.failsafe_end().filter(|_| has_waited) else {
         let why = reason!(leader_has_not_waited, limit_ms);
         return Err(rule_violation(RoleRule::NotOut, why));
     };
@@ -346,16 +347,14 @@ pub(super) fn begin_hook(
     let (service, role) = load_role(tx, name)?;
     require_open_fence(&role, fence)?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
-    let runs = case
-        .fencing_evidence
-        .and_then(|row| row.call.as_ref())
-        .is_some_and(|call| call.end.is_none());
-    let Some(instance) =
-        role.holder.clone().filter(|_| !runs && case.fencing_proof_without_approval().is_err())
-    else {
+    let last_call = case.fencing_evidence.and_then(|row| row.call.as_ref());
+    let is_running = last_call.is_some_and(|call| call.end.is_none());
+    let is_needed = || !is_running && case.fencing_proof_without_approval().is_err();
+    let Some(instance) = role.holder.clone().filter(|_| is_needed()) else {
         return Err(rule_violation(RoleRule::WrongPhase, reason!(hook_needless)));
     };
-    let (id, resource) = (tx.revision, instance_path(name, &instance));
+    let id = tx.revision;
+    let resource = instance_path(name, &instance);
     update_row(tx, name, |row| {
         row.call = Some(FenceHookCall { id, fence, instance, timeout_ms, end: None })
     });

@@ -47,44 +47,48 @@ pub(super) fn grant(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
     fence: Revision,
-    bid: GrantProposal,
+    proposal: GrantProposal,
 ) -> Result<Reply, Rejection> {
     let (service, mut role) = load_role(tx, name)?;
-    let outstanding = require_open_fence(&role, fence)?;
-    let key = (name.clone(), outstanding.operation);
-    let failover = matches!(outstanding.kind, FenceKind::Failover { .. });
+    let open = require_open_fence(&role, fence)?;
+    let operation = open.operation;
+    let key = (name.clone(), operation);
+    let is_failover = matches!(open.kind, FenceKind::Failover { .. });
     let mut row = operation_with_phase(tx, &key, RoleChangePhase::Promote)?;
     let GrantProofs { fencing, completeness, fenced_by, outstanding } =
-        check_proposal(tx, &service.spec, &role, &row, &bid)?;
-    let GrantProposal { candidate, loss, approval } = bid;
+        check_proposal(tx, &service.spec, &role, &row, &proposal)?;
+    let GrantProposal { candidate, loss, approval } = proposal;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
     let is_cross_region = case.is_outside_former_scope(FailoverScope::Region, &candidate)
         || role.holder.as_ref().is_some_and(|from| !service.spec.is_same_region(from, &candidate));
-    let former_disk = role.holder.is_none().then(|| {
-        let known =
-            case.former_primary().zip(row.from.as_ref()).and_then(|(it, from)| it.disk_of(from));
-        known.map_or(OldPrimaryDisk::Unknown, OldPrimaryDisk::Known)
-    });
+    let former_disk = role.holder.is_none().then(|| former_primary_disk(&case, &row));
     let extras_row = tx.tables().extras().get(name).cloned().unwrap_or_default();
-    let is_chosen = approval.is_some()
+    let is_operator_decision = approval.is_some()
         || leaves_out(Mutant::LiftIsChosen)
-        || failover && !row.is_automatic()
-        || extras_row.approved_region_of(key.1).is_some()
-        || extras_row.staged.as_ref().is_some_and(|it| it.operation == key.1);
-    if is_cross_region && is_chosen && service.spec.policy.placement.hard_rpo_ms().is_some() {
+        || (is_failover && !row.is_automatic())
+        || extras_row.approved_region_of(operation).is_some()
+        || extras_row.staged.as_ref().is_some_and(|drill| drill.operation == operation);
+    if is_cross_region
+        && is_operator_decision
+        && service.spec.policy.placement.hard_rpo_ms().is_some()
+    {
         extras::suspend_hard_rpo(tx, name);
     }
     let epoch = tx.epoch();
-    (row.to, row.epoch) = (Some(candidate.clone()), Some(epoch));
-    (row.out, row.complete, row.loss) = (Some(fencing), Some(completeness), loss);
-    if failover && row.is_automatic() {
+    row.to = Some(candidate.clone());
+    row.epoch = Some(epoch);
+    row.out = Some(fencing);
+    row.complete = Some(completeness);
+    row.loss = loss;
+    if is_failover && row.is_automatic() {
         role.failovers.push(tx.proposed_at);
-        let many = role.failovers.len().saturating_sub(MAX_FAILOVERS_KEPT);
-        role.failovers.drain(..many);
+        let excess = role.failovers.len().saturating_sub(MAX_FAILOVERS_KEPT);
+        role.failovers.drain(..excess);
     }
     let outcome = reason!(granted, candidate, epoch, out = fencing, complete = completeness);
     let mut fenced_standbys = usable_standbys(&service.spec, &role, &candidate);
-    fenced_standbys.retain(|one| !extras_row.is_stopped_by_drill(&service.spec, &role, one));
+    fenced_standbys
+        .retain(|standby| !extras_row.is_stopped_by_drill(&service.spec, &role, standby));
     match outstanding {
         Some((risks, sets)) => {
             role.uncovered_sets = sets;
@@ -98,14 +102,26 @@ pub(super) fn grant(
         mark_established(tx, &service);
     }
     install_primary(tx, name, role, candidate);
-    let miss = check_requested_target(tx, &service.spec, key.1, &mut row);
-    aftermath::record_problems(tx, name, (key.1, &row), former_disk);
+    let miss = check_requested_target(tx, &service.spec, operation, &mut row);
+    aftermath::record_problems(tx, name, (operation, &row), former_disk);
     tx.set_operation(&key, Some(row));
     tx.audit("role.granted", name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {
-        tx.audit("operation.missed", &format!("{name}/{}", key.1), "", &miss);
+        tx.audit("operation.missed", &format!("{name}/{operation}"), "", &miss);
     }
     Ok(Reply::Granted { epoch, revision: tx.revision })
+}
+
+/// Returns the disk of the primary that `operation` replaces, for a service whose Raft log has no
+/// current primary.
+fn former_primary_disk(case: &FailoverEvidence<'_>, operation: &RoleOperation) -> OldPrimaryDisk {
+    if let Some(former) = case.former_primary()
+        && let Some(from) = &operation.from
+        && let Some(disk) = former.disk_of(from)
+    {
+        return OldPrimaryDisk::Known(disk);
+    }
+    OldPrimaryDisk::Unknown
 }
 
 /// Marks the service as established, because it now has its first primary in this cluster
@@ -113,7 +129,8 @@ pub(super) fn grant(
 pub(super) fn mark_established(tx: &mut Transaction<'_>, service: &DeclaredService) {
     let name = &service.spec.name;
     extras::end_external_replication(tx, name);
-    let (life, changed) = (ServiceLifecycle::Established, tx.revision);
+    let life = ServiceLifecycle::Established;
+    let changed = tx.revision;
     tx.set_service(name, Some(DeclaredService { life, changed, ..service.clone() }));
 }
 
@@ -160,46 +177,49 @@ fn check_proposal(
     spec: &ServiceSpec,
     role: &ServiceRole,
     row: &RoleOperation,
-    bid: &GrantProposal,
+    proposal: &GrantProposal,
 ) -> Result<GrantProofs, Rejection> {
-    let asked = row.approval.as_ref();
-    let asked =
-        asked.filter(|asked| asked.stale_reason(&spec.policy.approvals, tx.proposed_at).is_none());
-    let approval =
-        asked.filter(|asked| Some(asked.id) == bid.approval && asked.candidate == bid.candidate);
+    let approval = row.approval.as_ref().filter(|request| {
+        request.stale_reason(&spec.policy.approvals, tx.proposed_at).is_none()
+            && Some(request.id) == proposal.approval
+            && request.candidate == proposal.candidate
+    });
     let case = FailoverEvidence::from_tables(tx.tables(), &spec.name, spec, role, approval);
-    case.check_eligible(&bid.candidate).map_err(|why| rule_violation(RoleRule::NotFree, why))?;
-    let fencing =
-        case.fencing_proof(&bid.candidate).map_err(|why| rule_violation(RoleRule::NotOut, why))?;
+    case.check_eligible(&proposal.candidate)
+        .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+    let fencing = case
+        .fencing_proof(&proposal.candidate)
+        .map_err(|why| rule_violation(RoleRule::NotOut, why))?;
     // Under the bounded data loss rule (S7), the proposal must state at least the loss computed
     // from the Raft log. Otherwise a proposer with outdated information could get a promotion past
     // the loss bound.
-    case.check_stated_loss(&bid.candidate, bid.loss)
+    case.check_stated_loss(&proposal.candidate, proposal.loss)
         .map_err(|why| rule_violation(RoleRule::LossBound, why))?;
-    let completeness = case.completeness_proof(&bid.candidate, bid.loss);
-    let completeness = completeness
-        .map_err(|CompletenessFailure { rule: name, why }| rule_violation(name, why))?;
-    if fencing == FencingProof::Approved && !case.is_loss_approved(&bid.candidate, bid.loss) {
+    let completeness = case
+        .completeness_proof(&proposal.candidate, proposal.loss)
+        .map_err(|CompletenessFailure { rule, why }| rule_violation(rule, why))?;
+    if fencing == FencingProof::Approved
+        && !case.is_loss_approved(&proposal.candidate, proposal.loss)
+    {
         let why = reason!(loss_above_approval);
         return Err(rule_violation(RoleRule::LossBound, why));
     }
-    if !case.is_lossless_if_drill(&bid.candidate) {
+    if !case.is_lossless_if_drill(&proposal.candidate) {
         return Err(rule_violation(RoleRule::LossBound, reason!(drill_loses_nothing)));
     }
-    if case.lacks_required_approval(&bid.candidate) {
+    if case.lacks_required_approval(&proposal.candidate) {
         return Err(rule_violation(
             RoleRule::NotFree,
             reason!(policy_asks, when = spec.policy.failover_approval()),
         ));
     }
-    let open =
-        outstanding::risks_after_grant(tx.tables(), &case, &bid.candidate, (fencing, completeness));
-    Ok(GrantProofs {
-        fencing,
-        completeness,
-        fenced_by: case.fenced_time(fencing),
-        outstanding: open,
-    })
+    let outstanding = outstanding::risks_after_grant(
+        tx.tables(),
+        &case,
+        &proposal.candidate,
+        (fencing, completeness),
+    );
+    Ok(GrantProofs { fencing, completeness, fenced_by: case.fenced_time(fencing), outstanding })
 }
 
 /// Returns the instances that can become synchronous standbys of the new primary: those that are
@@ -210,8 +230,8 @@ fn usable_standbys(
     role: &ServiceRole,
     candidate: &InstanceName,
 ) -> BTreeSet<InstanceName> {
-    let doubted = role.instances.keys().filter(|name| role.untrusted_receipt(name).is_some());
-    let receipts = role.fence.iter().flat_map(|fence| fence.receipts.keys()).chain(doubted);
+    let untrusted = role.instances.keys().filter(|name| role.untrusted_receipt(name).is_some());
+    let receipts = role.fence.iter().flat_map(|fence| fence.receipts.keys()).chain(untrusted);
     let usable = |name: &&InstanceName| {
         let row = role.instances.get(*name);
         *name != candidate
@@ -224,9 +244,9 @@ fn usable_standbys(
 /// Chooses a new primary's synchronous standbys, and the number `k` of them that must acknowledge
 /// each commit.
 ///
-/// The members are the standbys in `fit` that the policy allows to be synchronous. If those are too
-/// few for `k_min`, all allowed standbys become members, and commits wait until enough of them are
-/// back. Raising `k` above the number of members would also block commits, but no fence
+/// The members are the standbys in `available` that the policy allows to be synchronous. If those
+/// are too few for `k_min`, all allowed standbys become members, and commits wait until enough of
+/// them are back. Raising `k` above the number of members would also block commits, but no fence
 /// acknowledgements could ever satisfy such a set (docs/adr/0011).
 ///
 /// Instances that are configured never to be synchronous are left out, unless too few others are
@@ -235,25 +255,23 @@ pub(super) fn choose_sync_standbys(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
     holder: &InstanceName,
-    fit: BTreeSet<InstanceName>,
+    available: BTreeSet<InstanceName>,
 ) -> (BTreeSet<InstanceName>, u32) {
     let maintenance = tx.tables().maintenance().get(&spec.name);
-    let mut barred = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();
-    let mut peers: BTreeSet<_> = spec.sync_candidates(holder).map(|one| one.name.clone()).collect();
+    let mut never_sync = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();
+    let mut peers: BTreeSet<_> =
+        spec.sync_candidates(holder).map(|peer| peer.name.clone()).collect();
     if leaves_out(Mutant::SetFollowsCandidate) {
-        peers.extend(fit.iter().cloned());
+        peers.extend(available.iter().cloned());
     }
-    if !spec.has_enough_sync_standbys(
-        &spec.policy,
-        holder,
-        &peers.iter().filter(|it| !barred.contains(it)).cloned().collect(),
-    ) {
-        barred.clear();
+    let allowed_peers = peers.iter().filter(|name| !never_sync.contains(name)).cloned().collect();
+    if !spec.has_enough_sync_standbys(&spec.policy, holder, &allowed_peers) {
+        never_sync.clear();
     }
-    let usable = |name: &&InstanceName| !barred.contains(name);
-    let fit: BTreeSet<_> = fit.intersection(&peers).filter(usable).cloned().collect();
-    let members = match spec.has_enough_sync_standbys(&spec.policy, holder, &fit) {
-        true => fit,
+    let usable = |name: &&InstanceName| !never_sync.contains(name);
+    let available: BTreeSet<_> = available.intersection(&peers).filter(usable).cloned().collect();
+    let members = match spec.has_enough_sync_standbys(&spec.policy, holder, &available) {
+        true => available,
         false => peers.iter().filter(usable).cloned().collect(),
     };
     let (k, _) = spec.required_acks(&spec.policy, holder, &members);
@@ -280,7 +298,7 @@ fn install_sync_set(
     spec: &ServiceSpec,
     role: &mut ServiceRole,
     candidate: &InstanceName,
-    fit: BTreeSet<InstanceName>,
+    available: BTreeSet<InstanceName>,
 ) {
     if leaves_out(Mutant::UncoveredKept) {
         role.uncovered_sets.clear();
@@ -288,7 +306,7 @@ fn install_sync_set(
     role.ack_sets.clear();
     role.set = None;
     if spec.policy.mode == ReplicationMode::Quorum {
-        let (members, k) = choose_sync_standbys(tx, spec, candidate, fit);
+        let (members, k) = choose_sync_standbys(tx, spec, candidate, available);
         let set = SyncSet { epoch: tx.epoch(), revision: tx.revision, members, k };
         role.ack_sets.push(set.clone());
         role.uncovered_sets.push(set.clone());
@@ -302,7 +320,8 @@ impl ServiceRole {
     /// reserved between choosing a new primary and its promotion, because the candidate promotes to
     /// whichever number `self.timeline` has.
     pub fn can_skip_timeline(&self, timeline: u32) -> bool {
-        let highest = self.promoted.map(|it| it.timeline.saturating_add(MAX_SKIPPED_TIMELINES));
+        let highest =
+            self.promoted.map(|promotion| promotion.timeline.saturating_add(MAX_SKIPPED_TIMELINES));
         timeline > self.timeline && highest.is_some_and(|highest| timeline <= highest)
     }
 }
@@ -382,12 +401,12 @@ fn new_lease(
 ) -> Option<RoleLease> {
     let row = role.instances.get(candidate)?;
     let session = tx.tables().sessions().get(&row.session)?;
-    let own = Principal::new(AccessRole::Agent, format!("{name}/{candidate}"));
+    let agent = Principal::new(AccessRole::Agent, format!("{name}/{candidate}"));
     let lease = RoleLease {
         session: row.session,
         lease_revision: tx.revision,
         fencer: row.fencer,
         run: row.run,
     };
-    (session.owner == own).then_some(lease)
+    (session.owner == agent).then_some(lease)
 }

@@ -14,7 +14,7 @@
 //! The checks change nothing and read only replicated state, never a leader's in-memory
 //! observations, so that every coordinator reaches the same result.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::fencing_evidence::FencingEvidenceRow;
 use super::holder::{HolderRow, LastRenewal};
@@ -96,18 +96,23 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns the last stored lease renewal. It belongs to an earlier primary if the current one
     /// has not confirmed its grant yet.
     pub(crate) fn last_renewal(&self) -> Option<&'a LastRenewal> {
-        self.holder_row.and_then(|said| said.renewal.as_ref())
+        self.holder_row.and_then(|row| row.renewal.as_ref())
+    }
+
+    /// Returns the last stored lease renewal, if the current primary sent it.
+    pub(super) fn renewal_in_epoch(&self) -> Option<&'a LastRenewal> {
+        self.last_renewal().filter(|last| last.epoch == self.role.epoch)
     }
 
     /// Returns true if the primary has confirmed its grant in a lease renewal, and so may have
     /// accepted writes. See the grant confirmation rule (C8). The result cannot become true while a
     /// fence is open, because renewals are then rejected.
     pub fn is_grant_confirmed(&self) -> bool {
-        let named = self.role.lease.as_ref().is_some_and(|lease| {
+        let is_confirmed_by_session = self.role.lease.as_ref().is_some_and(|lease| {
             let session = self.sessions.get(&lease.session);
             session.is_some_and(|session| session.known_grant >= lease.lease_revision)
         });
-        self.role.confirmed || named
+        self.role.confirmed || is_confirmed_by_session
     }
 
     /// Returns the proof that the old primary can no longer acknowledge commits, as the fencing
@@ -120,11 +125,11 @@ impl<'a> FailoverEvidence<'a> {
     /// # Errors
     /// Returns an explanation of the missing evidence.
     pub fn fencing_proof(&self, candidate: &InstanceName) -> Result<FencingProof, Reason> {
-        let again = self.role.holder.as_ref() == Some(candidate);
-        let why = match (
-            self.fencing_proof_without_approval(),
-            self.unfenced_former_primaries().next().filter(|_| !again),
-        ) {
+        let is_current_primary = self.role.holder.as_ref() == Some(candidate);
+        let proof = self.fencing_proof_without_approval();
+        let unfenced_former =
+            self.unfenced_former_primaries().next().filter(|_| !is_current_primary);
+        let why = match (proof, unfenced_former) {
             (Ok(proof), None) => return Ok(proof),
             (Err(why), None) => why,
             (Ok(_), Some(name)) => reason!(stop_unproven, instance = name),
@@ -156,18 +161,24 @@ impl<'a> FailoverEvidence<'a> {
         if !self.is_grant_confirmed() {
             return Ok(FencingProof::NeverActed);
         }
-        let revoked = |set: &SyncSet| {
-            let any = fence.receipts.keys().any(|name| set.members.contains(name));
-            set.has_fencing_quorum(fence.receipts.keys()) || leaves_out(Mutant::OutCounts) && any
-        };
-        let are_revoked = !self.role.ack_sets.is_empty() && self.role.ack_sets.iter().all(revoked);
-        if are_revoked && !self.may_commit_without_standbys() {
+        if self.has_lost_every_commit_quorum(fence) && !self.may_commit_without_standbys() {
             return Ok(FencingProof::QuorumRevoked);
         }
         if self.is_fenced_by_lease_expiry() {
             return Ok(FencingProof::Lapsed);
         }
         self.remote_fencing_proof().ok_or_else(|| self.explain_missing_fencing_proof(fence, holder))
+    }
+
+    /// Returns true if, in every set of synchronous standbys that the primary may be using, so many
+    /// members have acknowledged the fence that the rest cannot complete a commit.
+    fn has_lost_every_commit_quorum(&self, fence: &Fence) -> bool {
+        let is_blocked = |set: &SyncSet| {
+            let has_fenced_member = fence.receipts.keys().any(|name| set.members.contains(name));
+            set.has_fencing_quorum(fence.receipts.keys())
+                || (leaves_out(Mutant::OutCounts) && has_fenced_member)
+        };
+        !self.role.ack_sets.is_empty() && self.role.ack_sets.iter().all(is_blocked)
     }
 
     /// Returns true if the expiry of the primary's lease proves that the primary has stopped, which
@@ -179,14 +190,16 @@ impl<'a> FailoverEvidence<'a> {
     /// pause rule (E5) the fencer may have no deadline. A primary in failsafe mode can outlive its
     /// lease, so the witness fencing rule (K8) must then be met too.
     pub(super) fn is_fenced_by_lease_expiry(&self) -> bool {
-        let own = self.last_renewal().filter(|last| last.epoch == self.role.epoch);
-        let unpaused = own.is_some_and(|last| last.report.pause.is_none())
-            || leaves_out(Mutant::LapseUnpaused);
+        let renewed_outside_pause =
+            self.renewal_in_epoch().is_some_and(|last| last.report.pause.is_none())
+                || leaves_out(Mutant::LapseUnpaused);
+        let expired_with_armed_fencer = self.role.lapsed == Some(FencerGuarantee::Armed)
+            || (leaves_out(Mutant::WeakProvesNothing) && self.role.lapsed.is_some());
+        let stores_renewals = self.holder_row.is_some();
         self.role.can_expiry_prove_fencing(self.policy.mode)
             && self.role.paused.is_none()
-            && (self.role.lapsed == Some(FencerGuarantee::Armed)
-                || leaves_out(Mutant::WeakProvesNothing) && self.role.lapsed.is_some())
-            && (self.holder_row.is_none() || unpaused)
+            && expired_with_armed_fencer
+            && (!stores_renewals || renewed_outside_pause)
             && (self.failsafe_promise().is_none() || self.has_failsafe_ended())
     }
 
@@ -208,11 +221,11 @@ impl<'a> FailoverEvidence<'a> {
         if self.engine() == EngineKind::Exec {
             return Ok(CompletenessProof::NoData);
         }
-        let doubt = match self.role.untrusted_receipt(candidate) {
+        let reason_for_approval = match self.role.untrusted_receipt(candidate) {
             Some(_) => Some(reason!(last_copy_may_be_old, candidate)),
             None => self.forced_approval_reason(fence, candidate),
         };
-        if let Some(why) = doubt {
+        if let Some(why) = reason_for_approval {
             let is_approved = self.is_loss_approved(candidate, loss);
             return if is_approved { Ok(CompletenessProof::Approved) } else { Err(missing(why)) };
         }
@@ -227,23 +240,17 @@ impl<'a> FailoverEvidence<'a> {
         // position like any other candidate.
         let is_durable = self.engine() != EngineKind::Driver || leaves_out(Mutant::HolderCompetes);
         if is_durable
-            && self.role.holder.as_ref() == Some(candidate)
-            && matches!(own.proof, FenceAckKind::Stopped | FenceAckKind::Resigned)
-            && self.has_data(candidate)
+            && (self.is_stopped_primary_with_data(candidate, own)
+                || self.has_complete_copy(candidate, own))
         {
             return Ok(CompletenessProof::LastHolder);
         }
-        let is_whole =
-            |it: &CompleteCopy| it.instance == *candidate && it.generation == own.generation;
-        if is_durable && self.complete_copy().is_some_and(is_whole) && own.position.is_some() {
-            return Ok(CompletenessProof::LastHolder);
-        }
         let sets = self.outstanding_sync_sets();
-        let unmet = sets.iter().find_map(|set| {
+        let first_gap = sets.iter().find_map(|set| {
             completeness_gap(set, (self.role, fence), candidate, own.position, self.level)
         });
-        let any = leaves_out(Mutant::CompleteOverSets) && own.position.is_some();
-        if !sets.is_empty() && (unmet.is_none() || any) {
+        let mutant_ignores_gaps = leaves_out(Mutant::CompleteOverSets) && own.position.is_some();
+        if !sets.is_empty() && (first_gap.is_none() || mutant_ignores_gaps) {
             return Ok(CompletenessProof::Recruits);
         }
         if self.is_within_bound(fence, candidate, own, loss)
@@ -254,7 +261,7 @@ impl<'a> FailoverEvidence<'a> {
         if self.is_loss_approved(candidate, loss) {
             return Ok(CompletenessProof::Approved);
         }
-        match unmet.filter(|_| !self.loss_bound_applies()) {
+        match first_gap.filter(|_| !self.loss_bound_applies()) {
             Some(why) => Err(missing(why)),
             None if self.role.holder.is_none() => Err(CompletenessFailure {
                 rule: RoleRule::LossBound,
@@ -267,6 +274,24 @@ impl<'a> FailoverEvidence<'a> {
         }
     }
 
+    /// Returns true if `candidate` is the old primary itself, has reported in `receipt` that it
+    /// stopped, and still has its data directory.
+    fn is_stopped_primary_with_data(&self, candidate: &InstanceName, receipt: &Receipt) -> bool {
+        self.role.holder.as_ref() == Some(candidate)
+            && matches!(receipt.proof, FenceAckKind::Stopped | FenceAckKind::Resigned)
+            && self.has_data(candidate)
+    }
+
+    /// Returns true if `candidate` is an earlier primary whose disk has every acknowledged commit.
+    /// Its `receipt` must report a WAL position and the same generation of the data directory,
+    /// because a clone or a rewind may have removed commits.
+    fn has_complete_copy(&self, candidate: &InstanceName, receipt: &Receipt) -> bool {
+        let is_same_data = |copy: &CompleteCopy| {
+            copy.instance == *candidate && copy.generation == receipt.generation
+        };
+        self.complete_copy().is_some_and(is_same_data) && receipt.position.is_some()
+    }
+
     /// Returns true if the instance's agent has reported a data directory that contains a database.
     fn has_data(&self, instance: &InstanceName) -> bool {
         self.role.instances.get(instance).is_some_and(|row| row.data.is_some())
@@ -275,13 +300,18 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns true if the old primary has shut down cleanly, and the WAL position in the
     /// candidate's fence acknowledgement `own` reaches the old primary's final position.
     pub(super) fn has_final_wal(&self, fence: &Fence, own: &Receipt) -> bool {
-        let resign = self.role.holder.as_ref().and_then(|holder| fence.receipts.get(holder));
-        let end = resign.filter(|resign| resign.proof == FenceAckKind::Resigned);
+        let primary_receipt =
+            self.role.holder.as_ref().and_then(|holder| fence.receipts.get(holder));
+        let clean_shutdown =
+            primary_receipt.filter(|receipt| receipt.proof == FenceAckKind::Resigned);
         // Only a final position in the current epoch counts. A primary that never wrote ends with
         // its predecessor's WAL, of which it may have been allowed to lack a part.
-        let led = |end: &Position| self.outstanding.is_none() || end.epoch == self.role.epoch;
-        match (own.position, end.and_then(|resign| resign.position).filter(led)) {
-            (Some(own), Some(end)) => own.epoch == end.epoch && own.end >= end.end,
+        let is_usable = |end: &Position| self.outstanding.is_none() || end.epoch == self.role.epoch;
+        let primary_end = clean_shutdown.and_then(|receipt| receipt.position).filter(is_usable);
+        match (own.position, primary_end) {
+            (Some(candidate), Some(primary)) => {
+                candidate.epoch == primary.epoch && candidate.end >= primary.end
+            }
             _ => false,
         }
     }
@@ -289,9 +319,9 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns true if the policy's loss bound applies, because the current or an earlier primary
     /// may have acknowledged commits that no standby has.
     pub(super) fn loss_bound_applies(&self) -> bool {
-        self.role.can_expiry_prove_fencing(self.policy.mode)
-            || self.outstanding.is_some()
-                && self.role.uncovered_sets.iter().any(SyncSet::is_degraded)
+        let has_unprotected_history =
+            self.outstanding.is_some() && self.role.uncovered_sets.iter().any(SyncSet::is_degraded);
+        self.role.can_expiry_prove_fencing(self.policy.mode) || has_unprotected_history
     }
 
     /// Returns true if the policy's loss bound allows promoting `candidate` with `loss`. The bound
@@ -305,20 +335,22 @@ impl<'a> FailoverEvidence<'a> {
         loss: DataLoss,
     ) -> bool {
         let bound = &self.policy.loss_bound;
-        let below = |value: Option<u64>, most| value.is_some_and(|value| value <= most);
+        let is_at_most = |value: Option<u64>, limit| value.is_some_and(|value| value <= limit);
         // The loss in bytes is only an estimate, and may be unknown. That does not block the
         // promotion if the policy sets no byte limit.
-        let any = self.holder_row.is_some() && bound.max_bytes == LossBound::ANY_BYTES;
-        let within = leaves_out(Mutant::LossBound)
+        let has_no_byte_limit =
+            self.holder_row.is_some() && bound.max_bytes == LossBound::ANY_BYTES;
+        let meets_limits = is_at_most(loss.ms, bound.max_ms)
+            && (has_no_byte_limit || is_at_most(loss.bytes, bound.max_bytes));
+        let is_loss_allowed = leaves_out(Mutant::LossBound)
             || bound.on_violation == OnViolation::Accept
-            || below(loss.ms, bound.max_ms) && (any || below(loss.bytes, bound.max_bytes));
-        let mut others = self.outstanding_sync_sets().into_iter().filter(|set| !set.is_degraded());
-        self.loss_bound_applies()
-            && within
-            && others.all(|set| {
-                completeness_gap(set, (self.role, fence), candidate, own.position, self.level)
-                    .is_none()
-            })
+            || meets_limits;
+        let mut synchronous_sets =
+            self.outstanding_sync_sets().into_iter().filter(|set| !set.is_degraded());
+        let has_commits_of = |set: &SyncSet| {
+            completeness_gap(set, (self.role, fence), candidate, own.position, self.level).is_none()
+        };
+        self.loss_bound_applies() && is_loss_allowed && synchronous_sets.all(has_commits_of)
     }
 
     /// Returns true if the policy allows an automatic failover to `candidate` in another region,
@@ -333,13 +365,14 @@ impl<'a> FailoverEvidence<'a> {
         candidate: &InstanceName,
         loss: DataLoss,
     ) -> bool {
-        let mut known = fence.receipts.values().filter_map(|receipt| receipt.position);
+        let has_all_reported_wal = |own: Position| {
+            let mut reported = fence.receipts.values().filter_map(|receipt| receipt.position);
+            reported.all(|other| own.covers(&other))
+        };
         self.remote_fencing_proof().is_some()
             && self.policy_allows_cross_region(candidate, loss)
             && self.approval_candidate.is_none_or(|subject| subject == candidate)
-            && self
-                .wal_position_of(candidate)
-                .is_some_and(|own| known.all(|other| own.covers(&other)))
+            && self.wal_position_of(candidate).is_some_and(has_all_reported_wal)
     }
 
     /// Returns true if the policy allows a failover to `candidate` in another region with this
@@ -351,38 +384,47 @@ impl<'a> FailoverEvidence<'a> {
         loss: DataLoss,
     ) -> bool {
         let LossBound { max_ms, max_bytes, .. } = self.policy.loss_bound;
+        let is_in_other_region =
+            |holder: &InstanceName| !self.spec.is_same_region(holder, candidate);
+        let meets_time_limit = loss.ms.is_some_and(|ms| ms <= max_ms);
+        let meets_byte_limit =
+            max_bytes == LossBound::ANY_BYTES || loss.bytes.is_some_and(|bytes| bytes <= max_bytes);
         self.policy.max_failover_scope == FailoverScope::Any
             && (!self.is_denied || leaves_out(Mutant::DenialStays))
             && self.failsafe_end().is_some()
-            && self
-                .role
-                .holder
-                .as_ref()
-                .is_some_and(|holder| !self.spec.is_same_region(holder, candidate))
-            && loss.ms.is_some_and(|ms| ms <= max_ms)
-            && (max_bytes == LossBound::ANY_BYTES || loss.bytes.is_some_and(|it| it <= max_bytes))
+            && self.role.holder.as_ref().is_some_and(is_in_other_region)
+            && meets_time_limit
+            && meets_byte_limit
     }
 
     /// Returns true if the policy or a drill requires an approval to promote `candidate`, and that
     /// approval has not been given. See the automatic failover approval rule (H9).
     pub fn lacks_required_approval(&self, candidate: &InstanceName) -> bool {
-        let region = self.spec.instance(candidate).map(|one| one.locality.region.as_str());
-        let asks = match &self.role.holder {
+        let region =
+            self.spec.instance(candidate).map(|instance| instance.locality.region.as_str());
+        let policy_requires_approval = match &self.role.holder {
             Some(holder) if holder == candidate => return false,
             Some(holder) => self.spec.policy_requires_approval(holder, candidate),
             None => self.role.fence.is_some() && self.needs_approval_to_replace_former(candidate),
         };
-        let by_policy = self.is_automatic_failover && asks && self.allowed_region != region;
-        (by_policy || self.drill.is_some_and(|it| it.asks && it.down.is_some()))
-            && !self.approval.is_some_and(|it| it.is_granted() && it.candidate == *candidate)
+        let is_required_by_policy =
+            self.is_automatic_failover && policy_requires_approval && self.allowed_region != region;
+        let is_required_by_drill =
+            self.drill.is_some_and(|drill| drill.asks && drill.down.is_some());
+        let is_approved = self
+            .approval
+            .is_some_and(|request| request.is_granted() && request.candidate == *candidate);
+        (is_required_by_policy || is_required_by_drill)
+            && !is_approved
             && !leaves_out(Mutant::PolicyAsks)
     }
 
     /// Returns the approval request that the promotion relies on, if it has been approved and the
     /// policy lets approvals allow data loss.
     fn granted_approval(&self) -> Option<&'a Approval> {
-        let granted = |asked: &&Approval| asked.answer.as_ref().is_some_and(|said| said.granted);
-        self.approval.filter(|asked| self.can_approve_loss(&asked.candidate)).filter(granted)
+        let request = self.approval.filter(|request| self.can_approve_loss(&request.candidate))?;
+        let is_granted = request.answer.as_ref().is_some_and(|answer| answer.granted);
+        is_granted.then_some(request)
     }
 
     /// Returns true if the policy lets approvers allow data loss for `candidate`.
@@ -391,8 +433,8 @@ impl<'a> FailoverEvidence<'a> {
     /// one of the safer policy rule (C7). The primary that would have to confirm a policy change
     /// may be permanently lost.
     pub(super) fn can_approve_loss(&self, candidate: &InstanceName) -> bool {
-        let is_doubted = self.role.untrusted_admission(candidate).is_some();
-        let policy = if is_doubted { &self.spec.policy } else { &self.policy };
+        let is_untrusted = self.role.untrusted_admission(candidate).is_some();
+        let policy = if is_untrusted { &self.spec.policy } else { &self.policy };
         policy.loss_bound.on_violation != OnViolation::Refuse
     }
 
@@ -400,16 +442,17 @@ impl<'a> FailoverEvidence<'a> {
     /// scope rule (H2), the loss must not exceed the figures that the approvers saw. A figure that
     /// was shown as unknown sets no limit.
     pub(crate) fn is_loss_approved(&self, candidate: &InstanceName, loss: DataLoss) -> bool {
-        let holds = self.wal_position_of(candidate);
-        self.granted_approval()
-            .is_some_and(|approval| approval.violated_limit(candidate, holds, loss).is_none())
+        let candidate_end = self.wal_position_of(candidate);
+        self.granted_approval().is_some_and(|approval| {
+            approval.violated_limit(candidate, candidate_end, loss).is_none()
+        })
     }
 
     /// Returns the end of the instance's WAL according to its acknowledgement of the open fence, or
     /// `None` if it has reported no position.
     pub(crate) fn wal_position_of(&self, instance: &InstanceName) -> Option<Position> {
-        let proof = self.role.fence.as_ref()?.receipts.get(instance);
-        proof.or_else(|| self.role.untrusted_receipt(instance))?.position
+        let receipt = self.role.fence.as_ref()?.receipts.get(instance);
+        receipt.or_else(|| self.role.untrusted_receipt(instance))?.position
     }
 
     /// Checks the candidate eligibility rule (D4): `candidate` must be allowed to be primary, and
@@ -426,8 +469,8 @@ impl<'a> FailoverEvidence<'a> {
             return Ok(());
         }
         let fence = self.role.fence.as_ref().ok_or(reason!(no_role_change))?;
-        let doubted = || self.role.untrusted_receipt(candidate);
-        let Some(receipt) = fence.receipts.get(candidate).or_else(doubted) else {
+        let untrusted_receipt = || self.role.untrusted_receipt(candidate);
+        let Some(receipt) = fence.receipts.get(candidate).or_else(untrusted_receipt) else {
             return Err(reason!(no_receipt, candidate));
         };
         let was_holder = self.role.holder.as_ref() == Some(candidate);
@@ -473,7 +516,8 @@ pub(super) fn check_declared_promotable(
         return Err(reason!(priority_zero, candidate));
     }
     if !spec.can_be_primary(declared) && !leaves_out(Mutant::PrimaryRegions) {
-        let (region, allowed) = (&declared.locality.region, &spec.policy.placement.primary_regions);
+        let region = &declared.locality.region;
+        let allowed = &spec.policy.placement.primary_regions;
         return Err(reason!(outside_primary_regions, candidate, region, allowed));
     }
     Ok(())
@@ -499,23 +543,22 @@ fn completeness_gap(
     let Some(own) = own else {
         return Some(reason!(wal_end_unknown, instance = candidate));
     };
-    let holds =
-        |receipt: &Receipt| receipt.position.filter(|_| receipt.proof != FenceAckKind::Detached);
-    let final_positions: BTreeMap<_, _> = fence
-        .receipts
-        .iter()
-        .filter(|(name, _)| set.members.contains(*name))
-        .filter(|(name, _)| !role.has_untrusted_data(name) || leaves_out(Mutant::DoubtUntilCovered))
-        .filter_map(|(name, receipt)| Some((name, holds(receipt)?)))
-        .collect();
+    let is_trusted = |name: &InstanceName| {
+        !role.has_untrusted_data(name) || leaves_out(Mutant::DoubtUntilCovered)
+    };
+    let mut final_positions = BTreeMap::new();
+    for (name, receipt) in &fence.receipts {
+        if set.members.contains(name)
+            && is_trusted(name)
+            && receipt.proof != FenceAckKind::Detached
+            && let Some(position) = receipt.position
+        {
+            final_positions.insert(name, position);
+        }
+    }
     if !set.has_fencing_quorum(final_positions.keys().copied()) {
         return Some(reason!(too_few_recruits, have = final_positions.len(), need, set));
     }
-    let ahead: BTreeSet<_> = final_positions
-        .iter()
-        .filter(|(_, position)| !own.covers(position))
-        .map(|(name, _)| name)
-        .collect();
-    let ahead = ahead.first()?;
+    let (ahead, _) = final_positions.iter().find(|(_, position)| !own.covers(position))?;
     Some(reason!(must_fetch_first, ahead, candidate))
 }

@@ -75,7 +75,7 @@ impl FailoverEvidence<'_> {
     /// Returns false if the open switchover is a drill and promoting `candidate` could lose data,
     /// which the lossless drill rule (V4) forbids.
     pub fn is_lossless_if_drill(&self, candidate: &InstanceName) -> bool {
-        self.drill.is_none_or(|it| it.down.is_none())
+        self.drill.is_none_or(|drill| drill.down.is_none())
             || self.role.holder.as_ref() == Some(candidate)
             || self.max_loss(candidate) == DataLoss::ZERO
             || leaves_out(Mutant::DrillLosesNothing)
@@ -98,7 +98,7 @@ impl FailoverEvidence<'_> {
         });
         // Under the witness fencing rule (K8), the primary stops when its lease expires, or one TTL
         // after a write that the candidate has. The later of the two bounds the loss.
-        let by_hold = hold.map(|_| {
+        let by_failsafe = hold.map(|_| {
             let end = last.report.sent.plus(ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms));
             let by_lease = self.loss_from_primary(last, Some(end), &candidate_end);
             DataLoss { ms: by_lease.ms.map(|ms| ms.max(last.ttl_ms)), ..by_lease }
@@ -106,7 +106,7 @@ impl FailoverEvidence<'_> {
         let by_rpo = self
             .hard_rpo_ms(candidate, &candidate_end)
             .map(|ms| DataLoss { ms: Some(ms), bytes: None });
-        by_hold.into_iter().chain(by_rpo).fold(usual, |least, own| {
+        by_failsafe.into_iter().chain(by_rpo).fold(usual, |least, own| {
             let next = own.plus(self.loss_from_earlier_primaries(last, &candidate_end));
             DataLoss {
                 ms: least.ms.into_iter().chain(next.ms).min(),
@@ -129,16 +129,16 @@ impl FailoverEvidence<'_> {
         if self.holder_row.is_none() {
             return Ok(());
         }
-        let must = self.max_loss(candidate);
-        let covers = |named: Option<u64>, must: Option<u64>| match (named, must) {
+        let computed = self.max_loss(candidate);
+        let covers = |named: Option<u64>, computed: Option<u64>| match (named, computed) {
             (None, _) => true,
             (Some(_), None) => false,
-            (Some(named), Some(must)) => named >= must,
+            (Some(named), Some(computed)) => named >= computed,
         };
-        if covers(named.ms, must.ms) && covers(named.bytes, must.bytes) {
+        if covers(named.ms, computed.ms) && covers(named.bytes, computed.bytes) {
             return Ok(());
         }
-        Err(reason!(loss_understated, named, possible = must))
+        Err(reason!(loss_understated, named, possible = computed))
     }
 
     /// Estimates the milliseconds of commits that promoting `candidate` would lose, assuming that
@@ -152,7 +152,7 @@ impl FailoverEvidence<'_> {
     /// Estimates the milliseconds of commits lost by promoting a candidate whose WAL ends at the
     /// given position, assuming that the primary stopped before its next lease renewal was due.
     pub(crate) fn likely_loss_ms_at(&self, candidate_end: &Position) -> Option<u64> {
-        let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch)?;
+        let last = self.renewal_in_epoch()?;
         let next = Micros::from_ms(TtlRequest::default_interval_ms(last.ttl_ms));
         let end = last.report.sent.plus(next);
         let likely_ms = self.loss_from_primary(last, Some(end), candidate_end).ms;
@@ -173,16 +173,11 @@ impl FailoverEvidence<'_> {
             return self.max_loss(candidate);
         }
         let known = || {
-            let end = self
-                .last_renewal()?
-                .report
-                .sent
-                .plus(ClockMargins::PRODUCTION.shortened_ttl(self.stops_after_ms()?));
-            let end = if leaves_out(Mutant::LossUntilHoldEnds) {
-                self.last_renewal()?.report.sent
-            } else {
-                end
-            };
+            let renewal_sent_at = self.last_renewal()?.report.sent;
+            let stops_after = ClockMargins::PRODUCTION.shortened_ttl(self.stops_after_ms()?);
+            let stops_at = renewal_sent_at.plus(stops_after);
+            let end =
+                if leaves_out(Mutant::LossUntilHoldEnds) { renewal_sent_at } else { stops_at };
             self.total_loss_until(Some(end), &holds?)
         };
         self.tighten_with_witnesses(known(), candidate, holds)
@@ -207,14 +202,14 @@ impl FailoverEvidence<'_> {
         if !self.loss_bound_applies() || bound.on_violation == OnViolation::Accept {
             return None;
         }
-        let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch)?;
+        let last = self.renewal_in_epoch()?;
         let stops_after = match is_silent {
             true => ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms),
             false => Micros::from_ms(TtlRequest::default_interval_ms(last.ttl_ms)),
         };
         let usual = self.total_loss_until(Some(last.report.sent.plus(stops_after)), &candidate_end);
         let loss = self.tighten_with_witnesses(usual, candidate, Some(candidate_end));
-        let has_too_many_bytes = loss.bytes.is_some_and(|it| it > bound.max_bytes);
+        let has_too_many_bytes = loss.bytes.is_some_and(|bytes| bytes > bound.max_bytes);
         (loss.ms.is_none_or(|ms| ms > bound.max_ms) || has_too_many_bytes)
             .then(|| self.explain_excess_loss(loss))
     }
@@ -286,15 +281,17 @@ impl FailoverEvidence<'_> {
             |mark: &&Watermark| candidate_end.epoch <= last.epoch && candidate_end.covers(&mark.at);
         let newest = last.marks.iter().rev().find(holds);
         let receipts = self.role.fence.as_ref().map(|fence| &fence.receipts);
-        let final_position = receipts.and_then(|receipts| receipts.get(&last.instance));
+        let primary_receipt = receipts.and_then(|receipts| receipts.get(&last.instance));
         // A driver-managed server may restart with less data than it had. Under the write extent
         // evidence rule (N5), only the position of a clean shutdown shows how far its writes
         // reached.
         let is_volatile =
             self.engine() == EngineKind::Driver && !leaves_out(Mutant::EndByResignation);
-        let least = if is_volatile { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
-        let final_position =
-            final_position.filter(|it| it.proof >= least).and_then(|it| it.position);
+        let weakest_proof =
+            if is_volatile { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
+        let final_position = primary_receipt
+            .filter(|receipt| receipt.proof >= weakest_proof)
+            .and_then(|receipt| receipt.position);
         DataLoss {
             ms: newest.zip(end).map(|(mark, end)| ceil_ms(end.since(mark.sampled))),
             bytes: final_position
@@ -334,11 +331,11 @@ impl FailoverEvidence<'_> {
             // current primary never confirmed its grant, and so wrote nothing.
             return last.out_by.filter(|_| !self.is_grant_confirmed());
         }
-        let lasts = ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms);
+        let lease_duration = ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms);
         let is_final = self.is_fenced_by_lease_expiry() && self.failsafe_promise().is_none();
-        let lapsed = is_final.then(|| last.report.sent.plus(lasts));
-        let seen = matches!(out, FencingProof::Stopped | FencingProof::Resigned);
-        let stopped = last.stopped.filter(|_| seen).map(|stopped| stopped.at);
+        let lapsed = is_final.then(|| last.report.sent.plus(lease_duration));
+        let has_reported_stop = matches!(out, FencingProof::Stopped | FencingProof::Resigned);
+        let stopped = last.stopped.filter(|_| has_reported_stop).map(|stopped| stopped.at);
         [lapsed, stopped, self.failsafe_end()].into_iter().flatten().min()
     }
 }
@@ -364,12 +361,12 @@ fn estimate_lost_bytes(
 ) -> Option<u64> {
     let (first, newest) = (marks.first()?, marks.last()?);
     let known = missing_bytes(&newest.at, candidate_end)?;
-    let (wrote, took) =
-        (missing_bytes(&newest.at, &first.at)?, newest.sampled.since(first.sampled));
-    if took == Micros(0) {
+    let written_bytes = missing_bytes(&newest.at, &first.at)?;
+    let elapsed = newest.sampled.since(first.sampled);
+    if elapsed == Micros(0) {
         return None;
     }
-    let unknown = u128::from(wrote) * u128::from(end.since(newest.sampled).0);
-    let unknown = unknown.div_ceil(u128::from(took.0));
+    let unknown = u128::from(written_bytes) * u128::from(end.since(newest.sampled).0);
+    let unknown = unknown.div_ceil(u128::from(elapsed.0));
     Some(known.saturating_add(u64::try_from(unknown).unwrap_or(u64::MAX)))
 }

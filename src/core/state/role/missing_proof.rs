@@ -40,14 +40,16 @@ impl FailoverEvidence<'_> {
                 (Some(FencerGuarantee::Weak), _) => reason!(lapse_of_weak_fencer),
                 _ if self.failsafe_promise().is_some() => {
                     match Vec::from_iter(self.failsafe_witnesses()) {
-                        none if none.is_empty() => reason!(holds_alone, holder),
+                        witnesses if witnesses.is_empty() => reason!(holds_alone, holder),
                         witnesses => reason!(holds_by_witnesses, holder, witnesses),
                     }
                 }
                 _ => reason!(lapse_after_paused_renewal),
             });
         }
-        why.extend(self.may_commit_without_standbys().then_some(reason!(unprotected_in_pause)));
+        if self.may_commit_without_standbys() {
+            why.push(reason!(unprotected_in_pause));
+        }
         why.extend(self.explain_missing_remote_proof());
         reason!(several, reasons = why)
     }

@@ -24,12 +24,12 @@ impl RoleOperation {
     /// Returns the periods in which the operation waited for approval. A wait that is still in
     /// progress ends at `now`.
     pub fn approval_spans(&self, now: WallMs) -> impl Iterator<Item = TimeSpan> + '_ {
-        let asks_first =
+        let waits_while_announced =
             !self.kind.is_planned() && (self.is_automatic() || self.approval.is_some());
         let ends = self.history.iter().skip(1).map(|(.., at)| *at).chain([now]);
         self.history.iter().zip(ends).filter_map(move |((phase, _, from), until)| {
             let waits = *phase == RoleChangePhase::Approval
-                || *phase == RoleChangePhase::Prepare && asks_first;
+                || (*phase == RoleChangePhase::Prepare && waits_while_announced);
             waits.then_some(TimeSpan { from: *from, until })
         })
     }
@@ -45,15 +45,18 @@ impl RoleOperation {
     /// `EVIDENCE_LEVEL`, returning the role to the old primary counts as a miss in the audit chain
     /// even if that primary was the requested target.
     pub(super) fn missed_goal_at_level(&self, level: u32) -> Option<Reason> {
-        let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
+        let to = self.to.as_ref()?;
+        let is_requested = self.kind.is_planned() || !self.is_automatic();
         let was_promoted = self.history.iter().any(|(phase, ..)| *phase == RoleChangePhase::Repair);
         let is_last_copy = self.approval.as_ref().is_some_and(Approval::is_about_last_copy);
         let is_requested_target =
             level >= EVIDENCE_LEVEL && self.kind.requested_candidate() == Some(to);
-        let is_back = self.from.as_ref() == Some(to) && !is_requested_target;
-        match self.kind.requested_candidate().filter(|requested| is_asked && *requested != to) {
+        let is_back_on_old_primary = self.from.as_ref() == Some(to) && !is_requested_target;
+        match self.kind.requested_candidate().filter(|requested| is_requested && *requested != to) {
             Some(requested) => Some(reason!(missed_wanted, wanted = requested, to)),
-            None if is_asked && is_back && !is_last_copy => Some(reason!(missed_back_to_old, to)),
+            None if is_requested && is_back_on_old_primary && !is_last_copy => {
+                Some(reason!(missed_back_to_old, to))
+            }
             None => (self.phase.is_finished() && !was_promoted)
                 .then(|| reason!(missed_not_promoted, to)),
         }

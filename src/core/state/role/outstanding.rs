@@ -92,44 +92,35 @@ pub(super) fn risks_after_grant(
     candidate: &InstanceName,
     (out, complete): (FencingProof, CompletenessProof),
 ) -> Option<(OutstandingRisks, Vec<SyncSet>)> {
-    is_tracking_enabled(rows).then(|| {
-        let loss = match complete {
-            CompletenessProof::Recruits | CompletenessProof::First => DataLoss::ZERO,
-            _ => case.max_loss(candidate),
-        };
-        let mut unproven: BTreeSet<_> = case.unfenced_former_primaries().cloned().collect();
-        let mut disks = case
-            .outstanding
-            .and_then(|outstanding| outstanding.unproven_disks.clone())
-            .unwrap_or_default();
-        let is_waived =
-            out == FencingProof::Approved && case.fencing_proof_without_approval().is_err();
-        if let Some(holder) = case.role.holder.as_ref().filter(|_| is_waived) {
-            unproven.insert(holder.clone());
-            disks.insert(holder.clone(), OldPrimaryDisk::of(case.role.instances.get(holder)));
-        }
-        unproven.remove(candidate);
-        disks.retain(|name, _| unproven.contains(name) && case.level >= EVIDENCE_LEVEL);
-        let unproven_disks = Some(disks).filter(|disks| !disks.is_empty());
-        let before =
-            case.outstanding.map_or_else(Vec::new, |outstanding| outstanding.before.clone());
-        // Sets with the same members and the same `k` need the same fence acknowledgements, so keep
-        // only one of them. Otherwise the list would grow without limit when several primaries fail
-        // in a row.
-        let mut known = BTreeSet::new();
-        let mut sets: Vec<_> = case.outstanding_sync_sets().into_iter().cloned().collect();
-        sets.retain(|set| known.insert((set.members.clone(), set.k)));
-        (
-            OutstandingRisks {
-                loss,
-                unproven,
-                before,
-                whole: case.complete_copy_after_failover(),
-                unproven_disks,
-            },
-            sets,
-        )
-    })
+    if !is_tracking_enabled(rows) {
+        return None;
+    }
+    let loss = match complete {
+        CompletenessProof::Recruits | CompletenessProof::First => DataLoss::ZERO,
+        _ => case.max_loss(candidate),
+    };
+    let mut unproven: BTreeSet<_> = case.unfenced_former_primaries().cloned().collect();
+    let mut disks = case
+        .outstanding
+        .and_then(|outstanding| outstanding.unproven_disks.clone())
+        .unwrap_or_default();
+    let is_waived = out == FencingProof::Approved && case.fencing_proof_without_approval().is_err();
+    if is_waived && let Some(holder) = &case.role.holder {
+        unproven.insert(holder.clone());
+        disks.insert(holder.clone(), OldPrimaryDisk::of(case.role.instances.get(holder)));
+    }
+    unproven.remove(candidate);
+    disks.retain(|name, _| unproven.contains(name) && case.level >= EVIDENCE_LEVEL);
+    let unproven_disks = Some(disks).filter(|disks| !disks.is_empty());
+    let before = case.outstanding.map_or_else(Vec::new, |outstanding| outstanding.before.clone());
+    // Sets with the same members and the same `k` need the same fence acknowledgements, so keep
+    // only one of them. Otherwise the list would grow without limit when several primaries fail
+    // in a row.
+    let mut known = BTreeSet::new();
+    let mut sets: Vec<_> = case.outstanding_sync_sets().into_iter().cloned().collect();
+    sets.retain(|set| known.insert((set.members.clone(), set.k)));
+    let whole = case.complete_copy_after_failover();
+    Some((OutstandingRisks { loss, unproven, before, whole, unproven_disks }, sets))
 }
 
 /// Saves `last`, the previous primary's final lease renewal, when a new primary first confirms its
@@ -140,14 +131,10 @@ pub(super) fn record_primary_active(
     service: &ServiceName,
     last: &LastRenewal,
 ) {
-    let Some(old) = tx
-        .tables()
-        .outstanding()
-        .get(service)
-        .filter(|old| old.before.len() < MAX_EARLIER_RENEWALS)
-    else {
+    let Some(old) = tx.tables().outstanding().get(service) else { return };
+    if old.before.len() >= MAX_EARLIER_RENEWALS {
         return;
-    };
+    }
     let mut row = OutstandingRisks::clone(old);
     row.before.push(last.clone());
     row.whole = None;
@@ -184,9 +171,12 @@ impl<'a> FailoverEvidence<'a> {
     /// are returned anyway, because nothing else is known.
     pub fn outstanding_sync_sets(&self) -> Vec<&'a SyncSet> {
         let role = self.role;
-        let acted = self.outstanding.is_none() || self.is_grant_confirmed();
-        let former: Vec<_> =
-            role.uncovered_sets.iter().filter(|set| acted || set.epoch < role.epoch).collect();
+        let includes_current_epoch = self.outstanding.is_none() || self.is_grant_confirmed();
+        let former: Vec<_> = role
+            .uncovered_sets
+            .iter()
+            .filter(|set| includes_current_epoch || set.epoch < role.epoch)
+            .collect();
         if former.is_empty() { role.uncovered_sets.iter().collect() } else { former }
     }
 
@@ -219,24 +209,22 @@ impl<'a> FailoverEvidence<'a> {
     ) -> impl Iterator<Item = &'a InstanceName> + use<'a> {
         let receipts = self.role.fence.as_ref().map(|fence| &fence.receipts);
         let role: &'a ServiceRole = self.role;
-        let revoked = receipts.is_some_and(|receipts| {
+        let are_earlier_sets_blocked = receipts.is_some_and(|receipts| {
             let mut former =
                 role.uncovered_sets.iter().filter(|set| set.epoch < role.epoch).peekable();
-            let sound = || receipts.keys().filter(|name| !role.has_untrusted_data(name));
-            former.peek().is_some() && former.all(|set| set.has_fencing_quorum(sound()))
+            let trusted = || receipts.keys().filter(|name| !role.has_untrusted_data(name));
+            former.peek().is_some() && former.all(|set| set.has_fencing_quorum(trusted()))
         });
-        let names = self
-            .outstanding
-            .filter(|_| !revoked)
-            .into_iter()
-            .flat_map(|outstanding| &outstanding.unproven);
+        let risks = if are_earlier_sets_blocked { None } else { self.outstanding };
+        let names = risks.into_iter().flat_map(|risks| &risks.unproven);
         let disks = self.outstanding.and_then(|outstanding| outstanding.unproven_disks.as_ref());
         names.filter(move |name| {
             let disk = disks.and_then(|disks| disks.get(*name));
             let is_original = disk
                 .zip(role.instances.get(*name))
                 .is_none_or(|(disk, row)| *disk == OldPrimaryDisk::Known(row.disk));
-            !(is_original && receipts.is_some_and(|receipts| receipts.contains_key(*name)))
+            let has_acknowledged = receipts.is_some_and(|receipts| receipts.contains_key(*name));
+            !(is_original && has_acknowledged)
         })
     }
 }

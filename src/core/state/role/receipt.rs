@@ -29,8 +29,8 @@ pub(super) fn record(
     let (service, mut role) = load_role(tx, name)?;
     let instance = receipt.instance.clone();
     require_agent_of(tx.principal, name, &instance)?;
-    let is_doubted = role.untrusted_admission(&instance).is_some();
-    let doubted = role.untrusted_receipt(&instance).cloned();
+    let is_untrusted = role.untrusted_admission(&instance).is_some();
+    let untrusted_receipt = role.untrusted_receipt(&instance).cloned();
     let Some(fence) = &mut role.fence else { return Err(invalid_receipt(reason!(no_role_change))) };
     let Some(row) = role.instances.get_mut(&instance) else {
         return Err(invalid_receipt(reason!(never_started)));
@@ -43,10 +43,12 @@ pub(super) fn record(
         return Err(invalid_receipt(reason!(epoch_never_granted)));
     }
     let is_volatile = service.spec.engine == crate::spec::EngineKind::Driver;
-    if let Some(was) = fence.receipts.get(&instance).or(doubted.as_ref())
-        && if is_volatile { *was == receipt } else { !is_stronger(was, &receipt)? }
-    {
-        return Ok(Reply::Unchanged { revision: role.changed });
+    if let Some(was) = fence.receipts.get(&instance).or(untrusted_receipt.as_ref()) {
+        let replaces_earlier =
+            if is_volatile { *was != receipt } else { is_stronger(was, &receipt)? };
+        if !replaces_earlier {
+            return Ok(Reply::Unchanged { revision: role.changed });
+        }
     }
     // Remember the oldest directive that this acknowledgement can be answering, which is one with
     // the fence's own revision. The instance's current directive would be wrong here, because it
@@ -64,19 +66,19 @@ pub(super) fn record(
         // directory becomes a standby's. See the possible later primary rule (G4).
         data.out_of_recovery &= role.holder.is_some();
     }
-    let is_placed = |position| {
+    let is_known_position = |position| {
         !is_volatile
             || tx.feature_level() < EVIDENCE_LEVEL
             || DataExtent::from_position(position) != DataExtent::Unknown
     };
-    let end = receipt.position.map_or(Reason::NONE, |position| match is_placed(position) {
+    let end = receipt.position.map_or(Reason::NONE, |position| match is_known_position(position) {
         true => reason!(at_position, position),
         false => reason!(at_unknown_position),
     });
-    let how = if receipt.is_proven && !is_doubted { reason!(proven) } else { Reason::NONE };
+    let how = if receipt.is_proven && !is_untrusted { reason!(proven) } else { Reason::NONE };
     let outcome = reason!(receipt, proof = receipt.proof, end, how, fence = receipt.fence);
     let resigned = receipt.proof == FenceAckKind::Resigned && fence.uncut;
-    match row.doubt.as_mut().filter(|_| is_doubted && !leaves_out(Mutant::DoubtedReceipt)) {
+    match row.doubt.as_mut().filter(|_| is_untrusted && !leaves_out(Mutant::DoubtedReceipt)) {
         Some(doubt) => doubt.receipt = Some(receipt),
         None => drop(fence.receipts.insert(instance.clone(), receipt)),
     }
@@ -99,9 +101,9 @@ fn validate_receipt(
     is_primary: bool,
 ) -> Result<(), Rejection> {
     let resigned = receipt.proof == FenceAckKind::Resigned;
-    let of_this = receipt.fence == fence.fence && (!resigned || fence.kind.is_planned());
-    let taken_over = resigned && Some(receipt.fence) == fence.taken_over;
-    if !of_this && !taken_over {
+    let is_for_open_fence = receipt.fence == fence.fence && (!resigned || fence.kind.is_planned());
+    let is_for_replaced_switchover = resigned && Some(receipt.fence) == fence.taken_over;
+    if !is_for_open_fence && !is_for_replaced_switchover {
         return Err(invalid_receipt(reason!(
             receipt_of_other_fence,
             fence = receipt.fence,
@@ -118,11 +120,11 @@ fn validate_receipt(
     if row.directive.order.fence() != Some(fence.fence) {
         return Err(invalid_receipt(reason!(receipt_not_asked)));
     }
-    let fits = match receipt.proof {
+    let fits_role = match receipt.proof {
         FenceAckKind::Detached | FenceAckKind::Recruited => !is_primary,
         FenceAckKind::Stopped | FenceAckKind::Resigned => is_primary,
     };
-    if !fits {
+    if !fits_role {
         let who = if is_primary { reason!(the_primary) } else { reason!(a_standby) };
         return Err(invalid_receipt(reason!(wrong_proof, who, proof = receipt.proof)));
     }
@@ -146,12 +148,12 @@ fn is_stronger(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
     if new.proof < was.proof {
         return Ok(false);
     }
-    let back = match (new.position, was.position) {
+    let has_less_wal = match (new.position, was.position) {
         (Some(new), Some(was)) => !new.covers(&was),
         (None, Some(_)) => true,
         _ => false,
     };
-    if back {
+    if has_less_wal {
         // The same kind of proof with less WAL is an older message that was delayed in transit.
         return if new.proof == was.proof {
             Ok(false)
@@ -161,7 +163,7 @@ fn is_stronger(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
     }
     Ok(new.proof > was.proof
         || new.position > was.position
-        || new.is_proven && !was.is_proven
+        || (new.is_proven && !was.is_proven)
         || new.fence > was.fence)
 }
 

@@ -42,8 +42,9 @@ pub struct ServiceRole {
     #[n(3)]
     pub lapsed: Option<FencerGuarantee>,
     /// True if the primary is known to have confirmed its grant. A confirmation by the session in
-    /// `lease` may not be copied here yet, so use `Case::is_grant_confirmed`. Under the grant
-    /// confirmation rule (C8), a primary that never confirmed its grant has accepted no writes.
+    /// `lease` may not be copied here yet, so use `FailoverEvidence::is_grant_confirmed`. Under
+    /// the grant confirmation rule (C8), a primary that never confirmed its grant has accepted no
+    /// writes.
     #[n(4)]
     pub confirmed: bool,
     /// The set of synchronous standbys that the primary must use. `None` before the first primary
@@ -360,7 +361,7 @@ impl ServiceRole {
     /// of the promotion.
     pub fn has_primary_data(&self, instance: &InstanceName) -> bool {
         let data = self.instances.get(instance).and_then(|row| row.data);
-        data.is_some_and(|it| it.out_of_recovery && it.epoch != Epoch::NONE)
+        data.is_some_and(|data| data.out_of_recovery && data.epoch != Epoch::NONE)
     }
 
     /// Returns true if the instance belongs to any set of synchronous standbys that still matters:

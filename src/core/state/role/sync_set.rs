@@ -71,7 +71,8 @@ fn require_set_revision(
     if present.revision == seen {
         return Ok(());
     }
-    let (what, name) = ("sync set of".to_owned(), name.to_string());
+    let what = "sync set of".to_owned();
+    let name = name.to_string();
     Err(Rejection::Conflict { what, name, expected: seen, found: present.revision })
 }
 
@@ -92,23 +93,23 @@ fn validate_sync_set(
         let problem = reason!(lease_mode_has_no_set);
         return invalid("members", problem, reason!(fix_quorum_mode));
     }
-    let (_, least) = spec.required_acks(policy, holder, members);
+    let (_, min_acks) = spec.required_acks(policy, holder, members);
     if members.is_empty() && k == 0 {
-        if policy.on_too_few_sync == TooFewSync::Degrade || least == 0 {
+        if policy.on_too_few_sync == TooFewSync::Degrade || min_acks == 0 {
             return Ok(());
         }
         let problem = reason!(policy_blocks);
         return invalid("members", problem, reason!(fix_degrade));
     }
     for member in members {
-        let declared = spec.sync_candidates(holder).any(|peer| peer.name == *member);
-        let row = role.instances.get(member);
-        if !declared || row.is_none_or(|row| row.quarantined.is_some()) {
+        let is_sync_candidate = spec.sync_candidates(holder).any(|peer| peer.name == *member);
+        let is_usable = role.instances.get(member).is_some_and(|row| row.quarantined.is_none());
+        if !is_sync_candidate || !is_usable {
             let problem = reason!(cannot_acknowledge, member, holder);
             return invalid("members", problem, reason!(fix_sound_standbys));
         }
     }
-    if k < least || k as usize > members.len() {
+    if k < min_acks || k as usize > members.len() {
         let problem = reason!(k_of_members, k, member_count = members.len());
         return invalid("k", problem, reason!(fix_k));
     }
@@ -136,8 +137,8 @@ pub(super) fn mark_covered(
     if role.is_covered() && !tx.tables().outstanding().contains_key(name) {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
-    let ended = role.uncovered_sets.iter().filter(|old| **old != present).count();
-    let outcome = reason!(set_covered, set = present, ended_count = ended);
+    let ended_count = role.uncovered_sets.iter().filter(|old| **old != present).count();
+    let outcome = reason!(set_covered, set = present, ended_count);
     role.ack_sets = vec![present.clone()];
     role.uncovered_sets = vec![present];
     // A commit completed under this epoch's set, so the primary has confirmed its grant.

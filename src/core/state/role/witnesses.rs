@@ -16,18 +16,15 @@ use crate::role::{FailsafePromise, FencerGuarantee, Position, WitnessPromises};
 
 impl<'a> FailoverEvidence<'a> {
     fn last_renewal_promises(&self) -> Option<(&'a LastRenewal, &'a WitnessPromises)> {
-        let last = self.last_renewal().filter(|last| last.epoch == self.role.epoch)?;
+        let last = self.renewal_in_epoch()?;
         Some((last, last.report.promises.as_deref()?))
     }
 
     /// Returns the terms under which the primary may continue in failsafe mode after its lease
     /// expires, as promised in its last renewal.
     pub fn failsafe_promise(&self) -> Option<&'a FailsafePromise> {
-        self.last_renewal_promises()?
-            .1
-            .hold
-            .as_ref()
-            .filter(|_| !leaves_out(Mutant::HoldNeedsWitness))
+        let (_, promises) = self.last_renewal_promises()?;
+        promises.hold.as_ref().filter(|_| !leaves_out(Mutant::HoldNeedsWitness))
     }
 
     /// Returns the id of the fencer process whose primary may still be running after its lease
@@ -73,9 +70,9 @@ impl<'a> FailoverEvidence<'a> {
     pub fn hard_rpo(&self) -> Option<(u64, &'a BTreeSet<InstanceName>)> {
         let (last, promises) = self.last_renewal_promises()?;
         let session = self.role.instances.get(&last.instance).map(|row| row.session);
-        let is_kept = last.report.armed == FencerGuarantee::Armed
+        let is_reliable = last.report.armed == FencerGuarantee::Armed
             && (session == Some(last.session) || leaves_out(Mutant::RpoOfThisStart));
-        promises.rpo.as_ref().filter(|_| is_kept).map(|rpo| (rpo.ms, &rpo.witnesses))
+        promises.rpo.as_ref().filter(|_| is_reliable).map(|rpo| (rpo.ms, &rpo.witnesses))
     }
 
     /// Returns the maximum data loss in milliseconds if `candidate` is promoted, under the recovery
