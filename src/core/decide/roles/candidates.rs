@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 
 use super::ReconcilePass;
+use super::approval_candidate::DataRank;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
@@ -36,6 +37,31 @@ pub struct PromotionCandidate<'a> {
     pub position: Position,
 }
 
+/// The sort key of a candidate, where higher is better. The derived ordering compares the fields
+/// from top to bottom, so their order is the order of importance.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CandidateRank<'s> {
+    accepts_clients: bool,
+    is_requested: bool,
+    needs_no_approval: bool,
+    is_in_former_scope: bool,
+    has_standbys: bool,
+    has_fit_host: bool,
+    is_outside_evacuation: bool,
+    has_site_slot: bool,
+    data: DataRank,
+    timeline: u32,
+    has_no_cooldown: bool,
+    /// If nothing is known about the data, the old primary is preferred, because it was the last
+    /// instance to be chosen for its data. Otherwise a standby is preferred.
+    has_preferred_role: bool,
+    is_in_former_region: bool,
+    tie_break: TieBreakKey<'s>,
+}
+
+/// The result of `tie_break_key`, which describes the elements.
+type TieBreakKey<'s> = (bool, bool, Reverse<Option<usize>>, u32, Reverse<&'s InstanceName>);
+
 impl<'l> ReconcilePass<'l> {
     /// Checks that a failover could end with a working primary, and otherwise returns the obstacle.
     /// `waited` is how long a failover has been needed but blocked.
@@ -50,13 +76,14 @@ impl<'l> ReconcilePass<'l> {
             return Ok(());
         }
         let holder = self.role.holder.as_ref();
-        let electable =
-            |one: &&InstanceSpec| Some(&one.name) != holder && self.could_take_over(one);
+        let electable = |instance: &&InstanceSpec| {
+            Some(&instance.name) != holder && self.could_take_over(instance)
+        };
         let mut electable = self.spec.instances.iter().filter(electable).peekable();
         if electable.peek().is_none() {
             return Err(self.explain_no_candidate_in_scope());
         }
-        if !electable.any(|one| self.has_writable_disk(&one.name)) {
+        if !electable.any(|instance| self.has_writable_disk(&instance.name)) {
             return Err(reason!(no_writable_disk));
         }
         if self.should_fall_back_to_approval(waited) {
@@ -73,19 +100,15 @@ impl<'l> ReconcilePass<'l> {
         if self.spec.policy.mode == ReplicationMode::Lease {
             return self.check_failsafe_end_provable();
         }
-        let reachable: Vec<&InstanceName> = self
-            .spec
-            .instances
-            .iter()
-            .filter(|one| {
-                Some(&one.name) != self.role.holder.as_ref() && self.is_reachable(&one.name)
-            })
-            .map(|one| &one.name)
-            .collect();
+        let is_reachable_standby = |name: &&InstanceName| {
+            Some(*name) != self.role.holder.as_ref() && self.is_reachable(name)
+        };
+        let names = self.spec.instances.iter().map(|instance| &instance.name);
+        let reachable: Vec<&InstanceName> = names.filter(is_reachable_standby).collect();
         let Some(case) = FailoverEvidence::of(self.view.state, self.name, None) else {
             return Ok(());
         };
-        if case.complete_copy().is_some_and(|whole| reachable.contains(&&whole.instance)) {
+        if case.complete_copy().is_some_and(|copy| reachable.contains(&&copy.instance)) {
             return Ok(());
         }
         for set in case.outstanding_sync_sets() {
@@ -102,14 +125,14 @@ impl<'l> ReconcilePass<'l> {
     /// the reachable ones are outside the failover scope and must be chosen by an operator.
     pub(super) fn explain_no_candidate_in_scope(&self) -> Reason {
         let holder = self.role.holder.as_ref();
-        let mut far = self.spec.instances.iter().filter(|one| {
-            Some(&one.name) != holder
-                && self.spec.can_be_primary(one)
-                && self.is_reachable(&one.name)
+        let mut out_of_scope = self.spec.instances.iter().filter(|instance| {
+            Some(&instance.name) != holder
+                && self.spec.can_be_primary(instance)
+                && self.is_reachable(&instance.name)
         });
-        match far.next() {
+        match out_of_scope.next() {
             None => reason!(no_candidate_reachable),
-            Some(one) => reason!(only_beyond_scope, service = self.name, to = one.name),
+            Some(instance) => reason!(only_beyond_scope, service = self.name, to = instance.name),
         }
     }
 
@@ -117,12 +140,13 @@ impl<'l> ReconcilePass<'l> {
     /// and able to write. In addition, either its lease has expired for good under the agent
     /// takeover rule (E2), or it has had enough time to recover by itself.
     pub(super) fn can_repromote_old_primary(&self, waited: Micros) -> bool {
-        let holder = self.role.holder.as_ref();
-        let Some(holder) = holder.filter(|it| self.is_reachable(it) && self.has_writable_disk(it))
-        else {
+        let Some(holder) = &self.role.holder else { return false };
+        if !self.is_reachable(holder) || !self.has_writable_disk(holder) {
             return false;
+        }
+        let electable = |instance: &InstanceSpec| {
+            instance.name == *holder && self.spec.can_be_primary(instance)
         };
-        let electable = |one: &InstanceSpec| one.name == *holder && self.spec.can_be_primary(one);
         self.spec.instances.iter().any(electable)
             && (self.is_lease_expiry_final() || waited >= SELF_RECOVERY_WAIT)
     }
@@ -132,10 +156,11 @@ impl<'l> ReconcilePass<'l> {
     /// blocked for `MISSING_STANDBYS_WAIT`.
     fn should_fall_back_to_approval(&self, waited: Micros) -> bool {
         let policy = self.view.state.policy_in_force(self.name);
-        let asks = policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Ask);
+        let allows_approval =
+            policy.is_some_and(|policy| policy.loss_bound.on_violation == OnViolation::Ask);
         let row = self.role.holder.as_ref().and_then(|holder| self.role.instances.get(holder));
-        let is_lost = row.is_some_and(|row| row.quarantined.is_some());
-        asks && (is_lost || waited >= MISSING_STANDBYS_WAIT)
+        let is_primary_quarantined = row.is_some_and(|row| row.quarantined.is_some());
+        allows_approval && (is_primary_quarantined || waited >= MISSING_STANDBYS_WAIT)
     }
 
     /// Returns true if the primary's lease has expired and cannot be resumed, so that the primary
@@ -149,10 +174,10 @@ impl<'l> ReconcilePass<'l> {
 
     /// Returns true if the instance is allowed to be primary, is within the failover scope, and is
     /// reachable.
-    pub(super) fn could_take_over(&self, one: &InstanceSpec) -> bool {
-        self.spec.can_be_primary(one)
-            && self.is_in_failover_scope(one)
-            && self.is_reachable(&one.name)
+    pub(super) fn could_take_over(&self, instance: &InstanceSpec) -> bool {
+        self.spec.can_be_primary(instance)
+            && self.is_in_failover_scope(instance)
+            && self.is_reachable(&instance.name)
     }
 
     pub(super) fn is_reachable(&self, name: &InstanceName) -> bool {
@@ -174,7 +199,7 @@ impl<'l> ReconcilePass<'l> {
     /// how a service's hosts move to a new operating system.
     pub(super) fn is_unfit_host(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
-        fact.is_some_and(|it| it.observation.is_poor_candidate())
+        fact.is_some_and(|fact| fact.observation.is_poor_candidate())
     }
 
     /// Returns true if `candidate` is close enough to the primary for an automatic failover,
@@ -187,15 +212,15 @@ impl<'l> ReconcilePass<'l> {
     /// the instance first chosen there has become unreachable.
     pub(super) fn substitute_target(&self, fence: &Fence) -> Option<&'l InstanceName> {
         let region = self.view.state.extras().get(self.name)?.target_region_of(fence.operation)?;
-        let is_there = |name: &InstanceName| {
+        let is_available = |name: &InstanceName| {
             self.is_reachable(name) || fence.receipts.get(name).and_then(final_position).is_some()
         };
-        if !fence.kind.is_planned() || fence.kind.requested_candidate().is_none_or(is_there) {
+        if !fence.kind.is_planned() || fence.kind.requested_candidate().is_none_or(is_available) {
             return None;
         }
         let other =
-            choose_in_region(self.spec, region, self.role.holder.as_ref(), is_there).ok()?;
-        self.spec.instance(&other).map(|one| &one.name)
+            choose_in_region(self.spec, region, self.role.holder.as_ref(), is_available).ok()?;
+        self.spec.instance(&other).map(|instance| &instance.name)
     }
 
     /// Returns the promotable instances that have reported their final WAL position under the open
@@ -220,18 +245,21 @@ impl<'l> ReconcilePass<'l> {
         let home = primary_spec(self.spec, self.role);
         // A driver-managed primary may lose its data when it restarts, so it competes by position
         // like any standby, under the restarted primary ranking rule (N4).
-        let restarted = home.filter(|one| {
+        let restarted = home.filter(|instance| {
             self.engine() == crate::spec::EngineKind::Driver
-                && self.spec.can_be_primary(one)
-                && fence.receipts.get(&one.name).is_some_and(|it| it.proof == FenceAckKind::Stopped)
+                && self.spec.can_be_primary(instance)
+                && fence
+                    .receipts
+                    .get(&instance.name)
+                    .is_some_and(|receipt| receipt.proof == FenceAckKind::Stopped)
         });
         let mut found: Vec<PromotionCandidate<'l>> =
             eligible_standbys(self.spec, self.role, requested)
                 .chain(restarted)
-                .filter(|one| self.has_writable_disk(&one.name))
-                .filter_map(|one| {
-                    let position = final_position(fence.receipts.get(&one.name)?)?;
-                    Some(PromotionCandidate { spec: one, position })
+                .filter(|instance| self.has_writable_disk(&instance.name))
+                .filter_map(|instance| {
+                    let position = final_position(fence.receipts.get(&instance.name)?)?;
+                    Some(PromotionCandidate { spec: instance, position })
                 })
                 .collect();
         let case = self.evidence(None);
@@ -241,41 +269,46 @@ impl<'l> ReconcilePass<'l> {
         let is_provisional = self.engine() == crate::spec::EngineKind::Driver
             && !fence.kind.is_planned()
             && self.is_automatic(fence);
-        found.sort_by_cached_key(|it| {
-            let asked_for = requested == Some(&it.spec.name) && !is_provisional;
-            let rank = self.data_rank(&it.spec.name, it.position);
-            let is_holder = self.role.holder.as_ref() == Some(&it.spec.name);
-            // Without a current primary there is no `home`, so distance is measured from the former
-            // primary.
-            let is_near = |scope| {
-                case.as_ref().is_none_or(|case| !case.is_outside_former_scope(scope, &it.spec.name))
-            };
-            Reverse((
-                !self.would_reject_clients(&it.spec.name),
-                asked_for,
-                (
-                    case.as_ref().is_none_or(|case| !case.lacks_required_approval(&it.spec.name)),
-                    is_near(self.spec.policy.max_failover_scope),
-                ),
-                !self.memory.failover_outlook.lacking_standbys.contains(&it.spec.name),
-                !self.is_unfit_host(&it.spec.name),
-                !self.view.state.is_in_evacuated_area(&it.spec.locality)
-                    || leaves_out(Mutant::FailoverAvoidsClosed),
-                !self
-                    .view
-                    .facts
-                    .latest_report(self.name, &it.spec.name)
-                    .is_some_and(|it| it.observation.lacks_site_slot),
-                (rank, it.position.timeline),
-                self.engine() != crate::spec::EngineKind::Exec
-                    || self.cooldown_blocker(&it.spec.name).is_none(),
-                // If nothing is known about any instance's data, prefer the old primary, because it
-                // was the last instance to be chosen for its data.
-                is_holder == rank.is_unseen(),
-                (is_near(FailoverScope::Region), tie_break_key(self.spec, home, it.spec)),
-            ))
+        let favored = if is_provisional { None } else { requested };
+        found.sort_by_cached_key(|candidate| {
+            Reverse(self.rank_candidate(candidate, favored, home, case.as_ref()))
         });
         found
+    }
+
+    /// Returns the sort key of one candidate. `home` is the declaration of the old primary.
+    fn rank_candidate(
+        &self,
+        candidate: &PromotionCandidate<'l>,
+        requested: Option<&InstanceName>,
+        home: Option<&InstanceSpec>,
+        case: Option<&FailoverEvidence<'_>>,
+    ) -> CandidateRank<'l> {
+        let name = &candidate.spec.name;
+        let data = self.data_rank(name, candidate.position);
+        let is_holder = self.role.holder.as_ref() == Some(name);
+        let report = self.view.facts.latest_report(self.name, name);
+        // Without a current primary there is no `home`, so distance is measured from the former
+        // primary.
+        let is_near = |scope| case.is_none_or(|case| !case.is_outside_former_scope(scope, name));
+        CandidateRank {
+            accepts_clients: !self.would_reject_clients(name),
+            is_requested: requested == Some(name),
+            needs_no_approval: case.is_none_or(|case| !case.lacks_required_approval(name)),
+            is_in_former_scope: is_near(self.spec.policy.max_failover_scope),
+            has_standbys: !self.memory.failover_outlook.lacking_standbys.contains(name),
+            has_fit_host: !self.is_unfit_host(name),
+            is_outside_evacuation: !self.view.state.is_in_evacuated_area(&candidate.spec.locality)
+                || leaves_out(Mutant::FailoverAvoidsClosed),
+            has_site_slot: !report.is_some_and(|report| report.observation.lacks_site_slot),
+            data,
+            timeline: candidate.position.timeline,
+            has_no_cooldown: self.engine() != crate::spec::EngineKind::Exec
+                || self.cooldown_blocker(name).is_none(),
+            has_preferred_role: is_holder == data.is_unseen(),
+            is_in_former_region: is_near(FailoverScope::Region),
+            tie_break: tie_break_key(self.spec, home, candidate.spec),
+        }
     }
 }
 
@@ -289,9 +322,10 @@ pub fn predicted_primary<'s>(
     let requested = role.fence.as_ref()?.kind.requested_candidate();
     let home = primary_spec(spec, role);
     let all = eligible_standbys(spec, role, requested);
-    let best =
-        all.max_by_key(|&one| (requested == Some(&one.name), tie_break_key(spec, home, one)));
-    best.map(|one| &one.name)
+    let best = all.max_by_key(|&instance| {
+        (requested == Some(&instance.name), tie_break_key(spec, home, instance))
+    });
+    best.map(|instance| &instance.name)
 }
 
 /// Returns the standby that a failover would promote if all standbys had the same WAL.
@@ -300,7 +334,7 @@ pub(in crate::decide) fn preferred_successor<'s>(
     role: &ServiceRole,
 ) -> Option<&'s InstanceSpec> {
     let home = primary_spec(spec, role);
-    eligible_standbys(spec, role, None).max_by_key(|&one| tie_break_key(spec, home, one))
+    eligible_standbys(spec, role, None).max_by_key(|&instance| tie_break_key(spec, home, instance))
 }
 
 /// Chooses the target for a request that specifies only a region: the live, promotable instance
@@ -314,18 +348,19 @@ pub fn choose_in_region(
     holder: Option<&InstanceName>,
     is_live: impl Fn(&InstanceName) -> bool,
 ) -> Result<InstanceName, Reason> {
-    let there = |one: &&InstanceSpec| one.locality.region == region;
-    let all: Vec<_> = spec.instances.iter().filter(there).collect();
+    let is_in_region = |instance: &&InstanceSpec| instance.locality.region == region;
+    let all: Vec<_> = spec.instances.iter().filter(is_in_region).collect();
     if all.is_empty() {
         return Err(reason!(region_without_instance, service = spec.name, region));
     }
-    if let Some(one) = all.iter().find(|one| Some(&one.name) == holder) {
-        return Err(reason!(primary_in_region_already, region, primary = one.name));
+    if let Some(instance) = all.iter().find(|instance| Some(&instance.name) == holder) {
+        return Err(reason!(primary_in_region_already, region, primary = instance.name));
     }
-    let free = all.into_iter().filter(|one| spec.can_be_primary(one) && is_live(&one.name));
-    let best = free.max_by_key(|one| (one.priority, Reverse(&one.name)));
+    let promotable =
+        all.into_iter().filter(|instance| spec.can_be_primary(instance) && is_live(&instance.name));
+    let best = promotable.max_by_key(|instance| (instance.priority, Reverse(&instance.name)));
     let why = || reason!(region_without_candidate, region);
-    best.map(|one| one.name.clone()).ok_or_else(why)
+    best.map(|instance| instance.name.clone()).ok_or_else(why)
 }
 
 /// Returns the standbys that may be promoted: the requested target, and those within the policy's
@@ -338,16 +373,19 @@ fn eligible_standbys<'s>(
     let home = primary_spec(spec, role);
     // A failover to another region may also use other instances in that region, in case the
     // requested instance is lost.
-    let is_forced = role.fence.as_ref().is_some_and(|fence| !fence.kind.is_planned());
-    let remote_target = requested
-        .filter(|it| is_forced && home.is_some_and(|home| !spec.is_same_region(&home.name, it)));
+    let is_failover = role.fence.as_ref().is_some_and(|fence| !fence.kind.is_planned());
+    let is_remote =
+        |target: &&InstanceName| home.is_some_and(|home| !spec.is_same_region(&home.name, target));
+    let remote_target = if is_failover { requested.filter(is_remote) } else { None };
     spec.instances
         .iter()
-        .filter(|one| spec.can_be_primary(one) && Some(&one.name) != role.holder.as_ref())
-        .filter(move |one| {
-            requested == Some(&one.name)
-                || is_in_scope(spec, home, one)
-                || remote_target.is_some_and(|there| spec.is_same_region(there, &one.name))
+        .filter(|instance| {
+            spec.can_be_primary(instance) && Some(&instance.name) != role.holder.as_ref()
+        })
+        .filter(move |instance| {
+            requested == Some(&instance.name)
+                || is_in_scope(spec, home, instance)
+                || remote_target.is_some_and(|target| spec.is_same_region(target, &instance.name))
         })
 }
 
@@ -357,17 +395,17 @@ fn eligible_standbys<'s>(
 fn tie_break_key<'s>(
     spec: &ServiceSpec,
     home: Option<&InstanceSpec>,
-    one: &'s InstanceSpec,
-) -> (bool, bool, Reverse<Option<usize>>, u32, Reverse<&'s InstanceName>) {
-    let region = &one.locality.region;
+    instance: &'s InstanceSpec,
+) -> TieBreakKey<'s> {
+    let region = &instance.locality.region;
     let placement = &spec.policy.placement;
-    let stays = placement.sync_scope == SyncScope::Everywhere
+    let has_preferred_region = placement.sync_scope == SyncScope::Everywhere
         || home.is_some_and(|home| home.locality.region == *region);
-    let near = home.is_some_and(|home| {
-        (&home.locality.region, &home.locality.zone) == (&one.locality.region, &one.locality.zone)
+    let is_same_zone = home.is_some_and(|home| {
+        home.locality.region == *region && home.locality.zone == instance.locality.zone
     });
     let rank = Reverse(placement.region_rank(region));
-    (near, stays, rank, one.priority, Reverse(&one.name))
+    (is_same_zone, has_preferred_region, rank, instance.priority, Reverse(&instance.name))
 }
 
 /// Returns the declaration of the current or most recent primary, which gives its zone and region.
@@ -375,7 +413,7 @@ pub(super) fn primary_spec<'s>(
     spec: &'s ServiceSpec,
     role: &ServiceRole,
 ) -> Option<&'s InstanceSpec> {
-    spec.instances.iter().find(|one| Some(&one.name) == role.holder.as_ref())
+    spec.instances.iter().find(|instance| Some(&instance.name) == role.holder.as_ref())
 }
 
 pub(in crate::decide) fn is_in_scope(

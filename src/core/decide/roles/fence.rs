@@ -141,17 +141,18 @@ impl ReconcilePass<'_> {
     /// primary again, and to recover from quarantined data.
     fn choose_next_primary(&self, fence: &Fence, since: Micros) -> ReconcileAction {
         let remote_candidate = self.remaining_remote_candidate(fence);
-        let asked = remote_candidate
+        let requested = remote_candidate
             .or_else(|| self.substitute_target(fence))
             .or(fence.kind.requested_candidate());
-        let mut candidates = self.ranked_candidates(asked);
+        let mut candidates = self.ranked_candidates(requested);
         // When an operator's failover accepts quarantined data, ignore candidates that have stopped
         // reporting. Otherwise a lost standby would block recovery from the last remaining copy.
-        candidates
-            .retain(|it| !self.role.admits_quarantined() || self.has_fresh_report(&it.spec.name));
+        if self.role.admits_quarantined() {
+            candidates.retain(|candidate| self.has_fresh_report(&candidate.spec.name));
+        }
         let mut why_not = Vec::new();
         for (at, candidate) in candidates.iter().enumerate() {
-            if self.should_await_other_standbys(fence, asked, candidate) {
+            if self.should_await_other_standbys(fence, requested, candidate) {
                 return ReconcileAction::Wait(
                     "waiting for the positions of the other standbys".to_owned(),
                 );
@@ -166,32 +167,33 @@ impl ReconcilePass<'_> {
                 Ok(_) if remote_candidate.is_some() => {
                     why_not.push(format!("{}: {OUT_OF_SCOPE}", candidate.spec.name))
                 }
-                Ok(verdict) => return verdict,
+                Ok(action) => return action,
                 Err(why) => why_not.push(format!("{}: {why}", candidate.spec.name)),
             }
         }
         let subject = self.candidate_for_approval(fence, &candidates, since);
-        let may_lead = remote_candidate.is_none()
+        let may_promote = remote_candidate.is_none()
             || self.approval_request(fence).is_some_and(Approval::is_granted);
-        let best = subject.filter(|_| may_lead).map(|at| &candidates[at]);
+        let best = subject.filter(|_| may_promote).map(|at| &candidates[at]);
         if let Some(step) = self.obtain_fencing_proof(fence, best, since) {
             return step;
         }
         // Approval is requested only when no candidate can be promoted without it.
         if let Some(subject) = subject {
             match self.seek_approval(fence, &candidates[subject].spec.name) {
-                Ok(verdict) => return verdict,
+                Ok(action) => return action,
                 Err(Some(why)) => {
                     why_not[subject] = format!("{}: {why}", candidates[subject].spec.name);
                 }
                 Err(None) => {}
             }
         }
-        let may_go_back = since >= STANDBY_RESTART_WAIT || !self.awaits_standby_restart(fence);
-        if let Some(back) =
-            self.reinstate_old_primary(fence, since, candidates.is_empty()).filter(|_| may_go_back)
+        let may_reinstate = since >= STANDBY_RESTART_WAIT || !self.awaits_standby_restart(fence);
+        if let Some(action) = self
+            .reinstate_old_primary(fence, since, candidates.is_empty())
+            .filter(|_| may_reinstate)
         {
-            return back;
+            return action;
         }
         if candidates.is_empty() {
             if let Some(step) = self.last_copy_action(fence, since) {
@@ -210,21 +212,23 @@ impl ReconcilePass<'_> {
     fn should_await_other_standbys(
         &self,
         fence: &Fence,
-        asked: Option<&InstanceName>,
+        requested: Option<&InstanceName>,
         candidate: &PromotionCandidate<'_>,
     ) -> bool {
         let since = self.memory.detach_since.map_or(Micros(0), |(_, at)| self.view.now.since(at));
         let name = &candidate.spec.name;
-        let is_asked = asked.is_none_or(|asked| asked == name);
-        let all_here = self.instances_to_await(fence, asked, candidate).iter().all(|one| {
-            Some(&one.name) == self.role.holder.as_ref()
-                || fence
-                    .receipts
-                    .get(&one.name)
-                    .is_some_and(|it| it.proof >= FenceAckKind::Recruited)
-                || !self.has_fresh_report(&one.name)
-        });
-        let patience = match (is_asked, fence.kind.is_planned()) {
+        let is_preferred = requested.is_none_or(|requested| requested == name);
+        let has_final_position = |name: &InstanceName| {
+            fence.receipts.get(name).is_some_and(|receipt| receipt.proof >= FenceAckKind::Recruited)
+        };
+        let needs_no_wait = |name: &InstanceName| {
+            Some(name) == self.role.holder.as_ref()
+                || has_final_position(name)
+                || !self.has_fresh_report(name)
+        };
+        let awaited = self.instances_to_await(fence, requested, candidate);
+        let are_all_ready = awaited.iter().all(|instance| needs_no_wait(&instance.name));
+        let max_wait = match (is_preferred, fence.kind.is_planned()) {
             (true, _) if self.awaits_sync_standbys(fence, name) => NEEDED_STANDBY_WAIT,
             // This candidate is impaired or unfit, so a healthy alternative is worth the longer
             // wait too.
@@ -238,7 +242,7 @@ impl ReconcilePass<'_> {
             (false, true) => CLEAN_SHUTDOWN_TIMEOUT,
             (false, false) => REQUESTED_CANDIDATE_WAIT,
         };
-        !all_here && since < patience
+        !are_all_ready && since < max_wait
     }
 
     /// Returns true if, in quorum mode, fewer standbys have acknowledged the fence than the commits
@@ -246,16 +250,16 @@ impl ReconcilePass<'_> {
     /// it.
     pub(super) fn awaits_sync_standbys(&self, fence: &Fence, candidate: &InstanceName) -> bool {
         let policy = &self.spec.policy;
-        let (_, least) = self.spec.required_acks(policy, candidate, &Default::default());
+        let (_, min_acks) = self.spec.required_acks(policy, candidate, &Default::default());
         let standbys = self
             .spec
             .sync_candidates(candidate)
-            .filter(|one| Some(&one.name) != self.role.holder.as_ref());
-        let (here, missing): (Vec<_>, Vec<_>) =
-            standbys.partition(|one| fence.receipts.contains_key(&one.name));
+            .filter(|instance| Some(&instance.name) != self.role.holder.as_ref());
+        let (acknowledged, missing): (Vec<_>, Vec<_>) =
+            standbys.partition(|instance| fence.receipts.contains_key(&instance.name));
         policy.mode == ReplicationMode::Quorum
-            && here.len() < least as usize
-            && missing.iter().any(|one| self.has_fresh_report(&one.name))
+            && acknowledged.len() < min_acks as usize
+            && missing.iter().any(|instance| self.has_fresh_report(&instance.name))
     }
 
     /// Returns the instances whose fence acknowledgements could still affect the promotion.
@@ -266,25 +270,25 @@ impl ReconcilePass<'_> {
     fn instances_to_await(
         &self,
         fence: &Fence,
-        asked: Option<&InstanceName>,
+        requested: Option<&InstanceName>,
         candidate: &PromotionCandidate<'_>,
     ) -> Vec<&InstanceSpec> {
         let name = &candidate.spec.name;
         let complete = || self.evidence(None)?.completeness_proof(name, DataLoss::ZERO).ok();
         let is_settled = fence.kind.is_planned()
-            && asked.is_none_or(|asked| asked == name)
+            && requested.is_none_or(|requested| requested == name)
             && !self.would_reject_clients(name)
             && complete() == Some(CompletenessProof::HoldsResign);
-        let matters = |one: &&InstanceSpec| {
+        let matters = |instance: &&InstanceSpec| {
             !is_settled
-                || self.spec.sync_candidates(name).any(|peer| peer.name == one.name)
-                || asked.is_none() && self.could_take_over(one)
+                || self.spec.sync_candidates(name).any(|peer| peer.name == instance.name)
+                || (requested.is_none() && self.could_take_over(instance))
         };
         // A delayed standby does not replay all its WAL, so it never becomes ready for promotion.
-        let replays = |one: &&InstanceSpec| {
+        let replays = |instance: &&InstanceSpec| {
             self.view
                 .facts
-                .latest_report(self.name, &one.name)
+                .latest_report(self.name, &instance.name)
                 .is_none_or(|fact| !fact.observation.is_delayed())
         };
         self.spec.instances.iter().filter(matters).filter(replays).collect()
@@ -307,18 +311,17 @@ impl ReconcilePass<'_> {
         let case = self.evidence(None).ok_or("the service no longer exists")?;
         case.check_eligible(name)?;
         let loss = case.max_loss(name);
-        let proofs = promotion_proofs(&case, name, loss);
-        let proofs = proofs
-            .and_then(|both| self.required_approval_reason(&case, name).map_or(Ok(both), Err));
-        proofs.map(|(out, complete)| {
-            let has = match self.engine() {
-                EngineKind::Postgres => format!(", and {name} has the required WAL ({complete})"),
-                EngineKind::Driver => format!(", and {name} has the required data ({complete})"),
-                EngineKind::Exec => String::new(),
-            };
-            let text = format!("the old primary is fenced ({out}){has}; promoting {name}");
-            self.propose_grant(fence, name, loss, None, text)
-        })
+        let (out, complete) = promotion_proofs(&case, name, loss)?;
+        if let Some(why) = self.required_approval_reason(&case, name) {
+            return Err(why);
+        }
+        let data_proof = match self.engine() {
+            EngineKind::Postgres => format!(", and {name} has the required WAL ({complete})"),
+            EngineKind::Driver => format!(", and {name} has the required data ({complete})"),
+            EngineKind::Exec => String::new(),
+        };
+        let text = format!("the old primary is fenced ({out}){data_proof}; promoting {name}");
+        Ok(self.propose_grant(fence, name, loss, None, text))
     }
 
     /// Returns the approval request of the fence's operation, whether it is pending, granted or
@@ -362,17 +365,19 @@ impl ReconcilePass<'_> {
     /// Returns true if this is a switchover and a standby must restart in order to detach, because
     /// it cannot reload its invalid configuration.
     fn awaits_standby_restart(&self, fence: &Fence) -> bool {
-        let is_deaf = |name: &InstanceName| {
+        let cannot_reload = |name: &InstanceName| {
             let fact = self
                 .view
                 .facts
                 .latest_report(self.name, name)
                 .filter(|_| self.has_fresh_report(name));
-            fact.is_some_and(|it| it.observation.condition(ConditionKind::ConfigInvalid).is_some())
+            fact.is_some_and(|fact| {
+                fact.observation.condition(ConditionKind::ConfigInvalid).is_some()
+            })
         };
         let mut standbys =
-            self.role.instances.keys().filter(|it| Some(*it) != self.role.holder.as_ref());
-        fence.kind.is_planned() && standbys.any(is_deaf)
+            self.role.instances.keys().filter(|name| Some(*name) != self.role.holder.as_ref());
+        fence.kind.is_planned() && standbys.any(cannot_reload)
     }
 
     /// Returns the action that makes the old primary the primary again, or `None` if that is not
@@ -387,12 +392,13 @@ impl ReconcilePass<'_> {
         alone: bool,
     ) -> Option<ReconcileAction> {
         let holder = self.role.holder.as_ref().filter(|_| self.engine() != EngineKind::Driver)?;
-        let has_heir = self.spec.successors(holder).next().is_some();
-        if since < REINSTATE_AFTER && has_heir || !self.has_fresh_report(holder) {
+        let has_successor = self.spec.successors(holder).next().is_some();
+        let awaits_successor = since < REINSTATE_AFTER && has_successor;
+        if awaits_successor || !self.has_fresh_report(holder) {
             return None;
         }
-        let fresh_receipt = fence.receipts.get(holder)?;
-        if fresh_receipt.proof < FenceAckKind::Stopped || self.yields_to_request(fence, holder) {
+        let receipt = fence.receipts.get(holder)?;
+        if receipt.proof < FenceAckKind::Stopped || self.yields_to_request(fence, holder) {
             return None;
         }
         let case = self.evidence(None)?;
@@ -415,22 +421,24 @@ impl ReconcilePass<'_> {
     /// that restarting the old primary would save no commit.
     fn yields_to_request(&self, fence: &Fence, holder: &InstanceName) -> bool {
         let policy = &self.spec.policy;
-        let Some(asked) = self.approval_request(fence).filter(|asked| !asked.is_denied()) else {
+        let Some(request) = self.approval_request(fence).filter(|request| !request.is_denied())
+        else {
             return false;
         };
         let end = |name: &InstanceName| fence.receipts.get(name)?.position;
         let has_standbys = |primary: &InstanceName| {
-            let peers = self.spec.sync_candidates(primary).map(|one| &one.name);
+            let peers = self.spec.sync_candidates(primary).map(|instance| &instance.name);
             let ready = peers.filter(|name| end(name).is_some() && self.is_reachable(name));
             self.spec.has_enough_sync_standbys(policy, primary, &ready.cloned().collect())
         };
         !fence.kind.is_planned()
             && !self.is_automatic(fence)
-            && (policy.mode, policy.on_too_few_sync) == (ReplicationMode::Quorum, TooFewSync::Block)
+            && policy.mode == ReplicationMode::Quorum
+            && policy.on_too_few_sync == TooFewSync::Block
             && !has_standbys(holder)
-            && has_standbys(&asked.candidate)
-            && self.is_reachable(&asked.candidate)
-            && end(&asked.candidate).zip(end(holder)).is_some_and(|(own, old)| own.covers(&old))
+            && has_standbys(&request.candidate)
+            && self.is_reachable(&request.candidate)
+            && end(&request.candidate).zip(end(holder)).is_some_and(|(own, old)| own.covers(&old))
     }
 
     /// Returns the evidence in the Raft log from which the proofs for a promotion are computed, or
@@ -447,8 +455,8 @@ impl ReconcilePass<'_> {
             .spec
             .instances
             .iter()
-            .filter(|one| !fence.receipts.contains_key(&one.name))
-            .map(|one| one.name.as_str())
+            .filter(|instance| !fence.receipts.contains_key(&instance.name))
+            .map(|instance| instance.name.as_str())
             .collect();
         match missing.is_empty() {
             true => reason!(no_candidate_replayed),
@@ -468,8 +476,8 @@ pub(super) fn promotion_proofs(
     match (case.fencing_proof(candidate), complete) {
         (Ok(out), Ok(complete)) => Ok((out, complete)),
         (out, complete) => {
-            let lacks: Vec<_> = [out.err(), complete.err()].into_iter().flatten().collect();
-            Err(reason!(several, reasons = lacks))
+            let missing: Vec<_> = [out.err(), complete.err()].into_iter().flatten().collect();
+            Err(reason!(several, reasons = missing))
         }
     }
 }

@@ -91,12 +91,16 @@ impl ReconcilePass<'_> {
         best: Option<&PromotionCandidate<'_>>,
         since: Micros,
     ) -> Option<ReconcileAction> {
-        let approval = self.approval_request(fence).filter(|asked| {
-            asked.is_granted() && self.void_request_reason(asked, &asked.candidate).is_none()
+        let approval = self.approval_request(fence).filter(|request| {
+            request.is_granted() && self.void_request_reason(request, &request.candidate).is_none()
         });
-        let case = self.evidence(approval.map(|asked| asked.id))?;
-        case.fencing_proof_without_approval().err()?;
-        let (service, holder, fence) = (self.name.clone(), self.role.holder.as_ref()?, fence.fence);
+        let case = self.evidence(approval.map(|request| request.id))?;
+        if case.fencing_proof_without_approval().is_ok() {
+            return None;
+        }
+        let service = self.name.clone();
+        let holder = self.role.holder.as_ref()?;
+        let fence = fence.fence;
         let by_limit = self.elapsed_failsafe_limit_ms(&case).map(|limit_ms| {
             let text = format!(
                 "{holder} has not renewed its lease within hold_limit_ms ({limit_ms} ms); it must \
@@ -116,15 +120,15 @@ impl ReconcilePass<'_> {
             .filter(|_| self.supports_approval_terms() && self.has_collected_reports)?;
         // Power off the host only if the fencing proof is all that the promotion lacks. Otherwise
         // the hook could cause a needless outage, against the operation liveness rule (S13).
-        let next = &best?.spec.name;
-        let is_needed = case.fencing_proof(next).is_err()
-            && case.completeness_proof(next, case.max_loss(next)).is_ok()
+        let candidate = &best?.spec.name;
+        let is_needed = case.fencing_proof(candidate).is_err()
+            && case.completeness_proof(candidate, case.max_loss(candidate)).is_ok()
             && !self.has_fresh_report(holder)
             && !self.will_expiry_prove_fencing(&case);
         let is_due = match self.memory.fence_hook_call {
-            Some(((_, false), _)) => false,
-            Some((_, ended)) if case.hook_call().is_some() => {
-                self.view.now.since(ended) >= HOOK_RETRY_INTERVAL
+            Some(((_, has_ended), _)) if !has_ended => false,
+            Some((_, ended_at)) if case.hook_call().is_some() => {
+                self.view.now.since(ended_at) >= HOOK_RETRY_INTERVAL
             }
             _ => approval.is_some() || since >= FENCE_HOOK_DELAY,
         };
@@ -155,8 +159,8 @@ impl ReconcilePass<'_> {
         if self.memory.fence_hook_call.map(|(known, _)| known) != seen {
             self.memory.fence_hook_call = seen.map(|seen| (seen, self.view.now));
         }
-        let (call, (_, since)) =
-            (call.filter(|call| call.end.is_none())?, self.memory.fence_hook_call?);
+        let call = call.filter(|call| call.end.is_none())?;
+        let (_, since) = self.memory.fence_hook_call?;
         if self.view.now.since(since).as_ms() < call.timeout_ms.saturating_add(HOOK_RESULT_GRACE_MS)
         {
             return None;

@@ -63,15 +63,16 @@ impl<'l> ReconcilePass<'l> {
             return;
         }
         let (Some(holder), None) = (&self.role.holder, &self.role.fence) else { return };
-        let (epoch, now) = (self.role.epoch, self.view.now);
+        let epoch = self.role.epoch;
+        let now = self.view.now;
         let mut attempt = match self.memory.promotion_attempt.take() {
             Some(same) if same.epoch == epoch => same,
             last => PromotionAttempt {
                 epoch,
                 candidate: holder.clone(),
                 retry_count: last
-                    .filter(|it| it.candidate == *holder)
-                    .map_or(0, |it| it.retry_count + 1),
+                    .filter(|last| last.candidate == *holder)
+                    .map_or(0, |last| last.retry_count + 1),
                 started_at: now,
                 last_progress_at: now,
                 silent_since: None,
@@ -99,34 +100,32 @@ impl<'l> ReconcilePass<'l> {
     ) -> PrimaryDiagnosis {
         let failed_count = self.failed_grant_count();
         let (extra_ms, factor) = PROMOTION_BACKOFF[failed_count.min(PROMOTION_BACKOFF.len() - 1)];
-        let (is_silent, now) = (finding.verdict.is_host_silent(), self.view.now);
-        let silent = self.memory.promotion_attempt.as_mut().and_then(|attempt| {
+        let is_silent = finding.verdict.is_host_silent();
+        let now = self.view.now;
+        let silent_since = self.memory.promotion_attempt.as_mut().and_then(|attempt| {
             attempt.silent_since = is_silent.then(|| attempt.silent_since.unwrap_or(now));
             attempt.silent_since
         });
         if is_silent {
-            let waits = silent.is_some_and(|since| now.since(since).as_ms() < extra_ms);
+            let waits = silent_since.is_some_and(|since| now.since(since).as_ms() < extra_ms);
             if !waits || self.is_lease_expiry_final() || self.refuses_connections() {
                 return finding;
             }
             let why = reason!(candidate_gets_longer, why = finding.reason, failed_count, extra_ms);
             return PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why);
         }
-        let idle = self
-            .memory
-            .promotion_attempt
-            .as_ref()
-            .map(|it| self.view.now.since(it.last_progress_at));
-        let idle =
-            idle.map_or(self.role_unchanged_for(), |idle| idle.min(self.role_unchanged_for()));
+        let idle = match &self.memory.promotion_attempt {
+            Some(attempt) => now.since(attempt.last_progress_at).min(self.role_unchanged_for()),
+            None => self.role_unchanged_for(),
+        };
         // The first primary of a PostgreSQL service has no time limit, because its standbys may
         // have to be cloned first. The limit does apply if it fails to start while a standby is
         // running.
         let has_limit = self.role.operation.is_some()
             || self.engine() != EngineKind::Postgres
             || self.fails_while_standby_runs();
-        let is_late = idle.as_ms() >= PROMOTION_TIMEOUT.as_ms() * factor && has_limit
-            || self.is_driver_candidate_down();
+        let has_timed_out = idle.as_ms() >= PROMOTION_TIMEOUT.as_ms() * factor && has_limit;
+        let is_late = has_timed_out || self.is_driver_candidate_down();
         if is_late && !(finding.verdict == PrimaryVerdict::Healthy && self.is_failover_futile()) {
             let why = reason!(not_promoted, why = finding.reason);
             return PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why };
@@ -141,7 +140,9 @@ impl<'l> ReconcilePass<'l> {
         let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
         let earlier = rows.filter(|row| row.epoch.is_some_and(|epoch| epoch < self.role.epoch));
         earlier
-            .take_while(|row| row.history.iter().all(|it| it.0 != RoleChangePhase::Repair))
+            .take_while(|row| {
+                row.history.iter().all(|(phase, ..)| *phase != RoleChangePhase::Repair)
+            })
             .count()
     }
 
@@ -151,8 +152,8 @@ impl<'l> ReconcilePass<'l> {
     fn refuses_connections(&self) -> bool {
         let (facts, now) = (self.view.facts, self.view.now);
         let refuses = |holder| {
-            verdict::all_peer_probes_match(self.spec, self.name, holder, facts, now, |sight| {
-                sight.refused
+            verdict::all_peer_probes_match(self.spec, self.name, holder, facts, now, |probe| {
+                probe.refused
             })
         };
         self.engine() == EngineKind::Postgres && self.role.holder.as_ref().is_some_and(refuses)
@@ -164,17 +165,20 @@ impl<'l> ReconcilePass<'l> {
     fn is_driver_candidate_down(&self) -> bool {
         let own = self.role.holder.as_ref().and_then(|holder| self.fresh_observation(holder));
         self.engine() == EngineKind::Driver
-            && own.is_some_and(|it| {
-                it.run_state == ServerRunState::Down
-                    && it.accepted_directive.epoch == self.role.epoch
+            && own.is_some_and(|seen| {
+                seen.run_state == ServerRunState::Down
+                    && seen.accepted_directive.epoch == self.role.epoch
             })
     }
 
     /// Returns true if the candidate fails to start while some instance is running as a standby.
     fn fails_while_standby_runs(&self) -> bool {
         let own = self.role.holder.as_ref().and_then(|holder| self.fresh_observation(holder));
-        let mut all =
-            self.spec.instances.iter().filter_map(|one| self.fresh_observation(&one.name));
+        let mut all = self
+            .spec
+            .instances
+            .iter()
+            .filter_map(|instance| self.fresh_observation(&instance.name));
         own.is_some_and(|seen| seen.condition(ConditionKind::StartsFail).is_some())
             && all.any(|seen| seen.run_state == ServerRunState::Standby)
     }
@@ -183,12 +187,13 @@ impl<'l> ReconcilePass<'l> {
     /// waiting for a recovery that a failover would restart.
     pub(super) fn report_awaited_recovery(&mut self) -> ReconcileAction {
         let attempt = self.memory.promotion_attempt.as_ref();
-        let late = attempt.filter(|it| self.view.now.since(it.started_at) >= PROMOTION_TIMEOUT);
-        let Some((late, name)) = late.and_then(|it| Some((it, self.recovering_instance(it)?)))
-        else {
-            return ReconcileAction::Fine;
+        let is_overdue = |attempt: &&PromotionAttempt| {
+            self.view.now.since(attempt.started_at) >= PROMOTION_TIMEOUT
         };
-        let (what, holder) = (PrimaryVerdict::WritesBlocked, &late.candidate);
+        let Some(overdue) = attempt.filter(is_overdue) else { return ReconcileAction::Fine };
+        let Some(name) = self.recovering_instance(overdue) else { return ReconcileAction::Fine };
+        let what = PrimaryVerdict::WritesBlocked;
+        let holder = &overdue.candidate;
         let text = format!(
             "{what}: the first commit on {holder} is waiting for {name} to finish recovery; \
              {NO_FAILOVER}a failover would restart that recovery"
@@ -206,11 +211,11 @@ impl<'l> ReconcilePass<'l> {
         if own.run_state == ServerRunState::Primary {
             return self.recovering_sync_standby(holder, own);
         }
-        let mut others = self.spec.instances.iter().filter(|one| one.name != *holder);
+        let mut others = self.spec.instances.iter().filter(|instance| instance.name != *holder);
         // A program without data would start just as slowly on any other host, so treat it as
         // having no alternative candidate.
-        let is_alone =
-            self.engine() == EngineKind::Exec || !others.any(|one| self.could_take_over(one));
+        let is_alone = self.engine() == EngineKind::Exec
+            || !others.any(|instance| self.could_take_over(instance));
         let tries =
             (attempt.retry_count + usize::from(is_alone)).min(STARTUP_TIMEOUTS_MS.len() - 1);
         let grace_ms = if own.has_no_data { self.spec.policy.restart_grace_ms } else { 0 };
@@ -225,9 +230,12 @@ impl<'l> ReconcilePass<'l> {
         holder: &InstanceName,
         own: &Observation,
     ) -> Option<&'l InstanceName> {
-        let (set, facts, now) = (self.role.set.as_ref()?, self.view.facts, self.view.now);
-        let streams =
-            own.senders.iter().filter(|it| it.is_streaming && set.members.contains(&it.standby));
+        let set = self.role.set.as_ref()?;
+        let (facts, now) = (self.view.facts, self.view.now);
+        let streams = own
+            .senders
+            .iter()
+            .filter(|sender| sender.is_streaming && set.members.contains(&sender.standby));
         let found = verdict::diagnose_primary(self.spec, self.name, holder, facts, now);
         if streams.count() >= set.k as usize || found.verdict != PrimaryVerdict::Healthy {
             return None;

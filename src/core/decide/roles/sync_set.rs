@@ -26,8 +26,8 @@ impl ReconcilePass<'_> {
         let (Some(set), Some(holder)) = (&self.role.set, &self.role.holder) else {
             return ReconcileAction::Fine;
         };
-        let binds = self.view.state.policy_in_force(self.name);
-        let policy = binds.as_ref().unwrap_or(&self.spec.policy);
+        let policy_in_force = self.view.state.policy_in_force(self.name);
+        let policy = policy_in_force.as_ref().unwrap_or(&self.spec.policy);
         if policy.mode != ReplicationMode::Quorum || !self.has_collected_reports {
             return ReconcileAction::Fine;
         }
@@ -41,18 +41,18 @@ impl ReconcilePass<'_> {
         // that wait would never end. A degraded set, which waits for no standby, cannot confirm
         // earlier commits, so it only has to be in force.
         let in_force = fact.observation.active_sync_set == Some(set.revision);
-        let settled = in_force && (self.role.is_covered() || set.is_degraded());
-        let staying = desired.iter().filter(|name| set.members.contains(*name)).count();
-        if !settled && staying >= set.k as usize {
+        let is_settled = in_force && (self.role.is_covered() || set.is_degraded());
+        let remaining_count = desired.iter().filter(|name| set.members.contains(*name)).count();
+        if !is_settled && remaining_count >= set.k as usize {
             return ReconcileAction::Fine;
         }
-        let (mut k, least) = self.spec.required_acks(policy, holder, &desired);
+        let (mut k, min_acks) = self.spec.required_acks(policy, holder, &desired);
         if !self.spec.has_enough_sync_standbys(policy, holder, &desired) {
             match policy.on_too_few_sync {
                 // Only the remote region is missing, so the standbys in the primary's region keep
                 // acknowledging commits.
-                TooFewSync::Degrade if desired.len() >= least as usize => {
-                    k = policy.sync_standbys.min(k).max(least);
+                TooFewSync::Degrade if desired.len() >= min_acks as usize => {
+                    k = policy.sync_standbys.min(k).max(min_acks);
                 }
                 TooFewSync::Degrade => (desired, k) = (BTreeSet::new(), 0),
                 TooFewSync::Block if !set.is_degraded() => return ReconcileAction::Fine,
@@ -64,7 +64,7 @@ impl ReconcilePass<'_> {
         if k as usize > desired.len() {
             return ReconcileAction::Fine;
         }
-        if (&desired, k) == (&set.members, set.k) {
+        if desired == set.members && k == set.k {
             return ReconcileAction::Fine;
         }
         let names: Vec<_> = desired.iter().map(InstanceName::as_str).collect();
@@ -73,11 +73,8 @@ impl ReconcilePass<'_> {
             [{}]",
             names.join(", ")
         );
-        let (service, seen) = (self.name.clone(), set.revision);
-        ReconcileAction::Do(
-            StateCommand::Role(service, RoleCommand::ChangeSet { seen, members: desired, k }),
-            text,
-        )
+        let command = RoleCommand::ChangeSet { seen: set.revision, members: desired, k };
+        ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text)
     }
 
     /// Returns the standbys that should be synchronous: eligible standbys that stream, plus current
@@ -91,14 +88,14 @@ impl ReconcilePass<'_> {
         let streaming: BTreeSet<&InstanceName> = self.streaming_standbys(seen).collect();
         let mut desired = BTreeSet::new();
         for name in self.eligible_sync_standbys(holder) {
-            let member = self.role.set.as_ref().is_some_and(|set| set.members.contains(&name));
+            let is_member = self.role.set.as_ref().is_some_and(|set| set.members.contains(&name));
             if streaming.contains(&name) {
                 self.memory.absent_sync_standbys.remove(&name);
                 desired.insert(name);
                 continue;
             }
             let since = *self.memory.absent_sync_standbys.entry(name.clone()).or_insert(now);
-            if member && now.since(since) < SYNC_MEMBER_TIMEOUT {
+            if is_member && now.since(since) < SYNC_MEMBER_TIMEOUT {
                 desired.insert(name);
             }
         }
@@ -109,12 +106,17 @@ impl ReconcilePass<'_> {
     /// synchronous replication scope that are neither quarantined nor excluded by their settings.
     fn eligible_sync_standbys(&self, holder: &InstanceName) -> BTreeSet<InstanceName> {
         let maintenance = self.view.state.maintenance().get(self.name);
-        let barred = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();
-        let sound = |name: &&InstanceName| {
+        let never_sync = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();
+        let is_eligible = |name: &&InstanceName| {
             let row = self.role.instances.get(*name);
-            !barred.contains(name) && row.is_some_and(|row| row.quarantined.is_none())
+            !never_sync.contains(name) && row.is_some_and(|row| row.quarantined.is_none())
         };
-        self.spec.sync_candidates(holder).map(|one| &one.name).filter(sound).cloned().collect()
+        self.spec
+            .sync_candidates(holder)
+            .map(|peer| &peer.name)
+            .filter(is_eligible)
+            .cloned()
+            .collect()
     }
 
     fn streaming_standbys<'o>(

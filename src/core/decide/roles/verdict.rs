@@ -176,8 +176,8 @@ pub(super) fn all_peer_probes_match(
     others.peek().is_some()
         && others.all(|other| {
             let fact = facts.latest_report(service, &other.name).filter(|fact| is_fresh(fact, now));
-            let mut sights = fact.iter().flat_map(|fact| &fact.observation.peer_probes);
-            sights.any(|sight| sight.instance == *primary && test(sight))
+            let mut probes = fact.iter().flat_map(|fact| &fact.observation.peer_probes);
+            probes.any(|probe| probe.instance == *primary && test(probe))
         })
 }
 
@@ -197,7 +197,7 @@ pub fn diagnose_primary(
     // wait for the agent to reconnect. The agent could only confirm that the server has died.
     let has_died = fact.disconnected_at.is_some()
         && fact.observation.run_state == ServerRunState::Primary
-        && all_peer_probes_match(spec, service, primary, facts, now, |sight| sight.refused);
+        && all_peer_probes_match(spec, service, primary, facts, now, |probe| probe.refused);
     if has_died || is_agent_gone(fact, now) {
         return diagnose_without_agent(spec, service, primary, facts, now);
     }
@@ -237,18 +237,18 @@ fn stall_reason(
     facts: &LeaderFacts,
     now: ClockReading,
 ) -> Option<Reason> {
-    let (seen, times) =
-        (&facts.latest_report(service, primary)?.observation, spec.policy.detection);
+    let seen = &facts.latest_report(service, primary)?.observation;
+    let detection = spec.policy.detection;
     // While the disk is stalled, logins may be waiting for that same disk, so only the time limit
     // for the disk applies.
     if let Some(stalled_ms) = disk_stalled_ms(seen) {
-        let text = reason!(disk_stalled, limit_ms = times.stalled_disk_ms);
-        return (stalled_ms >= times.disk_dead_after().as_ms()).then_some(text);
+        let text = reason!(disk_stalled, limit_ms = detection.stalled_disk_ms);
+        return (stalled_ms >= detection.disk_dead_after().as_ms()).then_some(text);
     }
     let LoginProbeResult::Failed { since_ms, reason: why } = &seen.probe else { return None };
     let limit_ms = match shows_activity(spec, service, primary, facts, now) {
-        true => times.no_login_ms,
-        false => times.no_login_ms.min(times.frozen_after_ms()),
+        true => detection.no_login_ms,
+        false => detection.no_login_ms.min(detection.frozen_after_ms()),
     };
     (*since_ms >= limit_ms).then(|| reason!(no_login, since_ms, why))
 }
@@ -280,8 +280,8 @@ pub fn collect_peer_votes<'a>(
     let mut others = PeerVotes::default();
     for other in spec.instances.iter().filter(|other| other.name != *primary) {
         let fact = facts.latest_report(service, &other.name).filter(|fact| is_fresh(fact, now));
-        match fact.map_or(ReachabilityVote::Abstains, |fact| reachability_vote(fact, primary, now))
-        {
+        let Some(fact) = fact else { continue };
+        match reachability_vote(fact, primary, now) {
             ReachabilityVote::Sees => others.reached_by.push(other.name.as_str()),
             ReachabilityVote::Misses => others.missed_by.push(other.name.as_str()),
             ReachabilityVote::Abstains => {}
@@ -304,14 +304,15 @@ fn shows_activity(
         return false;
     };
     let LoginProbeResult::Failed { since_ms, .. } = seen.probe else { return true };
-    let commits = seen.test_commit.as_ref().is_some_and(|canary| {
-        canary.succeeded == Some(true) && canary.age_ms < since_ms.min(COMMITTED_WITHIN_MS)
+    let has_committed = seen.test_commit.as_ref().is_some_and(|commit| {
+        commit.succeeded == Some(true) && commit.age_ms < since_ms.min(COMMITTED_WITHIN_MS)
     });
     let within_ms = since_ms.saturating_sub(RECEIVER_POLL_MS).min(RECEIVER_SILENT_MS);
-    let mut heard = spec.instances.iter().filter_map(|one| facts.latest_report(service, &one.name));
+    let mut reports =
+        spec.instances.iter().filter_map(|instance| facts.latest_report(service, &instance.name));
     seen.is_postmaster_active
-        || commits
-        || heard.any(|it| wal_age_ms(it, primary, now).is_some_and(|ms| ms < within_ms))
+        || has_committed
+        || reports.any(|report| wal_age_ms(report, primary, now).is_some_and(|ms| ms < within_ms))
 }
 
 /// True if the primary is alive and its disk is not stalled, but its logins are slow or fail.
@@ -322,23 +323,25 @@ pub(super) fn is_overloaded(
     facts: &LeaderFacts,
     now: ClockReading,
 ) -> bool {
-    facts.latest_report(service, primary).filter(|fact| is_fresh(fact, now)).is_some_and(|fact| {
-        let seen = &fact.observation;
-        let is_slow = matches!(seen.probe, LoginProbeResult::Failed { .. })
-            || seen.condition(ConditionKind::LoginsSlow).is_some();
-        seen.run_state == ServerRunState::Primary
-            && is_slow
-            && disk_stalled_ms(seen).is_none()
-            && shows_activity(spec, service, primary, facts, now)
-    })
+    let Some(fact) = facts.latest_report(service, primary).filter(|fact| is_fresh(fact, now))
+    else {
+        return false;
+    };
+    let seen = &fact.observation;
+    let is_slow = matches!(seen.probe, LoginProbeResult::Failed { .. })
+        || seen.condition(ConditionKind::LoginsSlow).is_some();
+    seen.run_state == ServerRunState::Primary
+        && is_slow
+        && disk_stalled_ms(seen).is_none()
+        && shows_activity(spec, service, primary, facts, now)
 }
 
 /// Returns how long ago the standby that sent this report last received a message from `primary`,
 /// or `None` if it does not stream from `primary`.
 fn wal_age_ms(fact: &InstanceFact, primary: &InstanceName, now: ClockReading) -> Option<u64> {
     let receiver = fact.observation.receiver.as_ref()?;
-    let streams = receiver.is_streaming && receiver.upstream.as_ref() == Some(primary);
-    streams.then(|| receiver.silent_ms.saturating_add(fact.age(now).as_ms()))
+    let is_streaming = receiver.is_streaming && receiver.upstream.as_ref() == Some(primary);
+    is_streaming.then(|| receiver.silent_ms.saturating_add(fact.age(now).as_ms()))
 }
 
 /// Returns the time since the last response from the primary's host, either a report of its agent
@@ -353,12 +356,13 @@ fn host_silent_ms(
     let mut ages =
         Vec::from_iter(facts.latest_report(service, primary).map(|fact| fact.age(now).as_ms()));
     for fact in facts.service_reports(service).filter(|fact| is_fresh(fact, now)) {
-        for sight in fact.observation.peer_probes.iter().filter(|it| it.instance == *primary) {
-            if sight.refused {
+        for probe in fact.observation.peer_probes.iter().filter(|probe| probe.instance == *primary)
+        {
+            if probe.refused {
                 return None;
             }
             ages.extend(
-                sight.last_answer_age_ms.map(|ms| ms.saturating_add(fact.age(now).as_ms())),
+                probe.last_answer_age_ms.map(|ms| ms.saturating_add(fact.age(now).as_ms())),
             );
         }
     }
@@ -382,31 +386,34 @@ fn diagnose_without_agent(
     // standbys that lost contact much earlier.
     let silent_for = facts.silent_for(service, primary, now);
     if silent_for < RECONNECTS_WITHIN {
-        let lasting_ms = Some(silent_for.as_ms() + EARLIER_CONTACT_LOSS_MS);
-        let is_lasting = |it: &PeerReachability| {
-            it.instance == *primary && !it.refused && it.last_answer_age_ms > lasting_ms
+        let earlier_loss_ms = Some(silent_for.as_ms() + EARLIER_CONTACT_LOSS_MS);
+        let lost_contact_earlier = |probe: &PeerReachability| {
+            probe.instance == *primary
+                && !probe.refused
+                && probe.last_answer_age_ms > earlier_loss_ms
         };
         misses.retain(|name| {
-            let one = spec.instances.iter().find(|one| one.name.as_str() == *name);
-            let fact = one.and_then(|one| facts.latest_report(service, &one.name));
-            !fact.is_some_and(|it| it.observation.peer_probes.iter().any(is_lasting))
+            let standby = spec.instances.iter().find(|instance| instance.name.as_str() == *name);
+            let fact = standby.and_then(|standby| facts.latest_report(service, &standby.name));
+            !fact.is_some_and(|fact| fact.observation.peer_probes.iter().any(lost_contact_earlier))
         });
     }
-    let observers = misses.len() + reached_by.len();
-    if observers == 0 {
+    let voting_instances = misses.len() + reached_by.len();
+    if voting_instances == 0 {
         let why = reason!(silent_without_observers);
         return PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why);
     }
     // All coordinators together are one more observer. They vote against the primary, because its
     // agent does not report to them.
-    let votes = misses.len() + 1;
+    let votes_against = misses.len() + 1;
     let text = reason!(silent, seen_by = reached_by, missed_by = misses);
-    if !misses.is_empty() && votes * 2 > observers + 1 {
+    let is_majority = votes_against * 2 > voting_instances + 1;
+    if !misses.is_empty() && is_majority {
         // The observers need the default timeout to vote against the primary, so only a longer
         // `silent_host_ms` adds a wait.
         let limit_ms = spec.policy.detection.silent_host_ms;
-        let waits = |ms: &u64| limit_ms > SILENT_AFTER.as_ms() && *ms < limit_ms;
-        return match host_silent_ms(service, primary, facts, now).filter(waits) {
+        let is_too_brief = |ms: &u64| limit_ms > SILENT_AFTER.as_ms() && *ms < limit_ms;
+        return match host_silent_ms(service, primary, facts, now).filter(is_too_brief) {
             None => PrimaryDiagnosis::new(PrimaryVerdict::PrimaryHostSilent, text),
             Some(ms) => {
                 let why = reason!(host_silent_briefly, ms, limit_ms);
@@ -416,9 +423,9 @@ fn diagnose_without_agent(
     }
     // A dead or partitioned host cannot close a connection. So a broken connection means that only
     // the agent has died.
-    let broke =
+    let is_disconnected =
         facts.latest_report(service, primary).is_some_and(|fact| fact.disconnected_at.is_some());
-    let verdict = match broke {
+    let verdict = match is_disconnected {
         true => PrimaryVerdict::AgentDead,
         false => PrimaryVerdict::PrimaryUnreachableButReplicating,
     };
@@ -449,10 +456,12 @@ fn reachability_vote(
     // An idle standby reports rarely, but it would have reported a late ping at once, under the
     // immediate fault reporting rule (Q2). So its last report counts as current, unless the leader
     // has since asked it for a new one.
-    let vouches = seen.idle_interval_ms > TICK_INTERVAL.as_ms() && fact.wake_sent_at.is_none();
-    let age_ms = if vouches { 0 } else { fact.age(now).as_ms() };
-    let receiver = seen.receiver.as_ref().filter(|one| one.upstream.as_ref() == Some(primary));
-    let streams = receiver.map_or(ReachabilityVote::Abstains, |receiver| {
+    let counts_as_current =
+        seen.idle_interval_ms > TICK_INTERVAL.as_ms() && fact.wake_sent_at.is_none();
+    let age_ms = if counts_as_current { 0 } else { fact.age(now).as_ms() };
+    let receiver =
+        seen.receiver.as_ref().filter(|receiver| receiver.upstream.as_ref() == Some(primary));
+    let wal_vote = receiver.map_or(ReachabilityVote::Abstains, |receiver| {
         if !receiver.is_streaming || receiver.silent_ms >= RECEIVER_SILENT_MS {
             ReachabilityVote::Misses
         } else if receiver.silent_ms.saturating_add(age_ms) < RECEIVER_SILENT_MS {
@@ -461,36 +470,38 @@ fn reachability_vote(
             ReachabilityVote::Abstains
         }
     });
-    let Some(sight) = seen.peer_probes.iter().find(|sight| sight.instance == *primary) else {
-        return streams;
+    let Some(probe) = seen.peer_probes.iter().find(|probe| probe.instance == *primary) else {
+        return wal_vote;
     };
     // A refused connection shows that the host is up and that no database is listening there.
-    if sight.refused {
+    if probe.refused {
         return ReachabilityVote::Misses;
     }
-    let is_newer_than =
-        |ms: u64| receiver.is_some_and(|it| it.silent_ms.saturating_add(2 * RECEIVER_POLL_MS) < ms);
-    match sight.last_answer_age_ms {
+    let has_wal_newer_than = |ms: u64| {
+        receiver
+            .is_some_and(|receiver| receiver.silent_ms.saturating_add(2 * RECEIVER_POLL_MS) < ms)
+    };
+    match probe.last_answer_age_ms {
         // No probe was ever answered. The probed address may be wrong, so arriving WAL is the
         // better evidence.
-        None if streams == ReachabilityVote::Sees => ReachabilityVote::Sees,
+        None if wal_vote == ReachabilityVote::Sees => ReachabilityVote::Sees,
         None => ReachabilityVote::Misses,
         Some(ms) if ms.saturating_add(age_ms) < PEER_PROBE_SILENT_MS => ReachabilityVote::Sees,
         // WAL has arrived well after the last answered probe, so the server is alive and only slow
         // to answer.
-        Some(ms) if streams == ReachabilityVote::Sees && is_newer_than(ms) => {
+        Some(ms) if wal_vote == ReachabilityVote::Sees && has_wal_newer_than(ms) => {
             ReachabilityVote::Sees
         }
         // An unanswered probe outweighs a walreceiver that has not noticed the failure yet.
-        Some(ms) if sight.last_attempt_age_ms < ms => ReachabilityVote::Misses,
+        Some(ms) if probe.last_attempt_age_ms < ms => ReachabilityVote::Misses,
         // The last probe was answered. A quiet WAL stream proves nothing here, because an idle
         // primary sends nothing for a second at a time.
         Some(_)
-            if streams == ReachabilityVote::Misses
-                && receiver.is_some_and(|it| it.is_streaming) =>
+            if wal_vote == ReachabilityVote::Misses
+                && receiver.is_some_and(|receiver| receiver.is_streaming) =>
         {
             ReachabilityVote::Abstains
         }
-        Some(_) => streams,
+        Some(_) => wal_vote,
     }
 }
