@@ -211,5 +211,7 @@ impl InstanceCondition {
 /// instance can. It has the data, but clients could not write to it.
 pub fn is_last_resort_candidate(conditions: &[InstanceCondition]) -> bool {
     use ConditionKind::{ApplicationRefused, ClientsShutOut, HostStops};
-    conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused | HostStops))
+    conditions
+        .iter()
+        .any(|condition| matches!(condition.kind, ClientsShutOut | ApplicationRefused | HostStops))
 }

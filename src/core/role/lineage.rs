@@ -104,22 +104,22 @@ impl Lineage {
 
     /// Returns the history that the primary of `epoch` began.
     pub fn find_by_epoch(&self, epoch: Epoch) -> Option<&HistoryBranch> {
-        self.0.iter().find(|it| it.epoch == epoch)
+        self.0.iter().find(|branch| branch.epoch == epoch)
     }
 
     pub fn find_by_name(&self, name: HistoryName) -> Option<&HistoryBranch> {
-        self.0.iter().find(|it| it.name == Some(name))
+        self.0.iter().find(|branch| branch.name == Some(name))
     }
 
     /// Adds the history of a new epoch, or fills in the name of a known one. A name never changes
     /// once it is set. Histories without a name are dropped, except for the newest.
     pub fn record_branch(&mut self, branch: HistoryBranch) {
-        match self.0.binary_search_by_key(&branch.epoch, |it| it.epoch) {
+        match self.0.binary_search_by_key(&branch.epoch, |known| known.epoch) {
             Ok(at) => self.0[at].name = self.0[at].name.or(branch.name),
             Err(at) => self.0.insert(at, branch),
         }
-        let newest = self.0.last().map(|it| it.epoch);
-        self.0.retain(|it| it.name.is_some() || Some(it.epoch) == newest);
+        let newest = self.0.last().map(|branch| branch.epoch);
+        self.0.retain(|known| known.name.is_some() || Some(known.epoch) == newest);
         self.0.drain(..self.0.len().saturating_sub(MAX_HISTORIES));
     }
 
@@ -137,9 +137,10 @@ impl Lineage {
             DriverDataState::At(name, end) => (name, end),
         };
         let Some(own) = self.find_by_name(name) else { return at(Epoch::NONE, end.max(Lsn(1))) };
-        let before =
-            self.ancestry(own).take_while(|it| end < it.base.end && !leaves_out(Mutant::BelowFork));
-        let epochs = before.map(|it| it.base.epoch).filter(|epoch| *epoch != Epoch::NONE);
+        let before = self
+            .ancestry(own)
+            .take_while(|branch| end < branch.base.end && !leaves_out(Mutant::BelowFork));
+        let epochs = before.map(|branch| branch.base.epoch).filter(|epoch| *epoch != Epoch::NONE);
         at(epochs.last().unwrap_or(own.epoch), end)
     }
 
@@ -152,13 +153,15 @@ impl Lineage {
             DataExtent::Unknown => return true,
             DataExtent::Known(own) => own,
         };
-        let mut forks = self.find_by_epoch(epoch).into_iter().flat_map(|it| self.ancestry(it));
-        own.epoch != epoch && !forks.any(|it| it.base.epoch == own.epoch && own.end <= it.base.end)
+        let mut forks =
+            self.find_by_epoch(epoch).into_iter().flat_map(|branch| self.ancestry(branch));
+        own.epoch != epoch
+            && !forks.any(|fork| fork.base.epoch == own.epoch && own.end <= fork.base.end)
     }
 
     fn ancestry<'a>(&'a self, of: &'a HistoryBranch) -> impl Iterator<Item = &'a HistoryBranch> {
-        std::iter::successors(Some(of), |it| {
-            self.find_by_epoch(it.base.epoch).filter(|up| up.epoch < it.epoch)
+        std::iter::successors(Some(of), |branch| {
+            self.find_by_epoch(branch.base.epoch).filter(|up| up.epoch < branch.epoch)
         })
     }
 }

@@ -330,15 +330,17 @@ impl Observation {
     /// Returns true if this instance is a standby that streams from `primary`, or a standby without
     /// data that needs no stream.
     pub fn is_following(&self, primary: &InstanceName) -> bool {
-        let streams =
-            |it: &WalReceiverStatus| it.is_streaming && it.upstream.as_ref() == Some(primary);
+        let streams = |receiver: &WalReceiverStatus| {
+            receiver.is_streaming && receiver.upstream.as_ref() == Some(primary)
+        };
         self.run_state == ServerRunState::Standby
             && (self.has_no_data || self.receiver.as_ref().is_some_and(streams))
     }
 
     /// Returns true if this instance streams WAL to `standby`, or has no data to send.
     pub fn is_streaming_to(&self, standby: &InstanceName) -> bool {
-        self.has_no_data || self.senders.iter().any(|it| it.is_streaming && it.standby == *standby)
+        self.has_no_data
+            || self.senders.iter().any(|sender| sender.is_streaming && sender.standby == *standby)
     }
 
     /// Returns true if logins hang and the postmaster is doing no work. A server that is merely
@@ -369,8 +371,8 @@ impl Observation {
             observation
                 .peer_probes
                 .iter()
-                .filter(|it| it.has_failed())
-                .map(|it| (&it.instance, it.refused))
+                .filter(|probe| probe.has_failed())
+                .map(|probe| (&probe.instance, probe.refused))
         }
         fn condition_kinds(observation: &Observation) -> impl Iterator<Item = ConditionKind> {
             observation.conditions.iter().map(|condition| condition.kind)
@@ -398,12 +400,12 @@ impl Observation {
             )
         };
         let source = |observation: &Self| {
-            observation.source.as_ref().map(|it| {
+            observation.source.as_ref().map(|report| {
                 (
-                    it.probed_for_takeover,
-                    it.writable_host.is_some(),
-                    it.maybe_writable_reason.is_some(),
-                    it.final_position,
+                    report.probed_for_takeover,
+                    report.writable_host.is_some(),
+                    report.maybe_writable_reason.is_some(),
+                    report.final_position,
                 )
             })
         };

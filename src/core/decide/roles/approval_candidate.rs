@@ -90,7 +90,7 @@ impl ReconcilePass<'_> {
     /// promotion, for example because it is restarting.
     pub(super) fn track_candidate_absence(&mut self, fence: &Fence) {
         let is_away = self.approval_request(fence).is_some_and(|asked| {
-            fence.receipts.get(&asked.candidate).is_none_or(|it| it.position.is_none())
+            fence.receipts.get(&asked.candidate).is_none_or(|receipt| receipt.position.is_none())
                 || !self.has_writable_disk(&asked.candidate)
         });
         let since = self.memory.candidate_unavailable_since.unwrap_or(self.view.now);
@@ -110,13 +110,13 @@ impl ReconcilePass<'_> {
     ) -> Option<usize> {
         let asked = self.approval_request(fence);
         let name = |at: usize| &candidates[at].spec.name;
-        let is_asked = |at: &usize| asked.is_some_and(|it| it.candidate == *name(*at));
+        let is_asked = |at: &usize| asked.is_some_and(|request| request.candidate == *name(*at));
         let is_usable = |at: &usize| is_asked(at) || !self.would_reject_clients(name(*at));
         let all = 0..candidates.len();
         let named = all.clone().filter(|at| self.is_operator_choice(fence, candidates[*at].spec));
         let named: Vec<_> = named.filter(is_usable).collect();
         let away = self.memory.candidate_unavailable_since.map(|at| self.view.now.since(at));
-        if named.is_empty() && away.is_some_and(|it| it < CANDIDATE_UNREACHABLE_TIMEOUT) {
+        if named.is_empty() && away.is_some_and(|absence| absence < CANDIDATE_UNREACHABLE_TIMEOUT) {
             return None;
         }
         let eligible = if named.is_empty() { all.collect() } else { named };
@@ -128,7 +128,9 @@ impl ReconcilePass<'_> {
         let better: Vec<_> = eligible
             .into_iter()
             .filter(|at| is_usable(at) && rank(*at).exceeds(rank(present)))
-            .filter(|at| !asked.is_some_and(|it| self.denial_blocks_replacement(it, name(*at))))
+            .filter(|at| {
+                !asked.is_some_and(|request| self.denial_blocks_replacement(request, name(*at)))
+            })
             .collect();
         let reachable = better.iter().copied().filter(|at| self.has_fresh_report(name(*at)));
         // The candidates are in order of preference, and `max_by_key` returns the last of equal
@@ -147,7 +149,7 @@ impl ReconcilePass<'_> {
     fn is_operator_choice(&self, fence: &Fence, one: &InstanceSpec) -> bool {
         let extras = self.view.state.extras().get(self.name);
         !self.is_automatic(fence)
-            && match extras.and_then(|it| it.target_region_of(fence.operation)) {
+            && match extras.and_then(|extras| extras.target_region_of(fence.operation)) {
                 Some(region) => one.locality.region == region,
                 None => fence.kind.requested_candidate() == Some(&one.name),
             }
@@ -200,7 +202,7 @@ impl ReconcilePass<'_> {
         candidate: &InstanceName,
         holds: Option<Position>,
     ) -> Reason {
-        let doubt = match holds.map(|it| self.data_rank(candidate, it)) {
+        let doubt = match holds.map(|position| self.data_rank(candidate, position)) {
             // Once fencing has begun, the explanation of the missing proof already says that the
             // candidate is empty.
             Some(DataRank::Empty) if self.role.fence.is_none() => {
@@ -215,13 +217,15 @@ impl ReconcilePass<'_> {
                 if self.engine() == EngineKind::Driver
                     && self
                         .evidence(None)
-                        .is_some_and(|it| last_writer(&it) == Some(candidate)) =>
+                        .is_some_and(|case| last_writer(&case) == Some(candidate)) =>
             {
                 reason!(restarted_from_file, candidate)
             }
             Some(DataRank::Reached { epoch, .. }) => {
                 let last = self.evidence(None).and_then(|case| case.last_renewal());
-                let Some(last) = last.filter(|it| it.epoch > epoch && !it.marks.is_empty()) else {
+                let Some(last) =
+                    last.filter(|renewal| renewal.epoch > epoch && !renewal.marks.is_empty())
+                else {
                     return why.clone();
                 };
                 reason!(candidate_predates, candidate, writer = last.instance)
@@ -243,6 +247,6 @@ fn last_writer<'a>(case: &FailoverEvidence<'a>) -> Option<&'a InstanceName> {
     case.last_renewal()
         .into_iter()
         .chain(earlier)
-        .find(|it| !it.marks.is_empty())
-        .map(|it| &it.instance)
+        .find(|renewal| !renewal.marks.is_empty())
+        .map(|renewal| &renewal.instance)
 }

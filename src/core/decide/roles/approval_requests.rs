@@ -75,7 +75,9 @@ impl ReconcilePass<'_> {
             why = reason!(also_uncovered_loss, why, holder, loss);
         }
         let mut broken = None;
-        if let Some(asked) = self.approval_request(fence).filter(|it| it.candidate == *candidate) {
+        if let Some(asked) =
+            self.approval_request(fence).filter(|request| request.candidate == *candidate)
+        {
             let id = asked.id;
             match &asked.answer {
                 Some(answer) if !answer.granted => {
@@ -126,7 +128,7 @@ impl ReconcilePass<'_> {
         candidate: &InstanceName,
     ) -> Option<Reason> {
         case.lacks_required_approval(candidate).then(|| {
-            match case.drill.and_then(|it| it.down.as_ref()) {
+            match case.drill.and_then(|drill| drill.down.as_ref()) {
                 Some(area) => reason!(drill_asks, area),
                 None if case
                     .is_outside_former_scope(self.spec.policy.max_failover_scope, candidate) =>
@@ -160,7 +162,7 @@ impl ReconcilePass<'_> {
             self.view.facts.replay_ms(self.name, instance)?;
             let is_awaited = self.role.is_sync_member(instance)
                 && self.is_reachable(instance)
-                && fence.receipts.get(instance).is_some_and(|it| it.position.is_none())
+                && fence.receipts.get(instance).is_some_and(|receipt| receipt.position.is_none())
                 && candidate_position?.covers(&seen.position?);
             // Round the figure, because the leader logs every status line that changes.
             let mib = (seen.replay_lag_bytes >> 20).max(1).next_multiple_of(16);
@@ -290,7 +292,7 @@ impl ReconcilePass<'_> {
                 .is_some_and(|fence| self.remaining_remote_candidate(fence).is_some())
             || policy.placement.hold_limit_ms > 0
             || policy.uses_witness_failsafe()
-                && self.evidence(None).is_some_and(|it| self.will_expiry_prove_fencing(&it))
+                && self.evidence(None).is_some_and(|case| self.will_expiry_prove_fencing(&case))
             || policy.approvals != ApprovalPolicy::default()
             || self.fence_hook_timeout_ms.is_some();
         !is_strict || !self.supports_approval_terms()
@@ -319,7 +321,7 @@ impl ReconcilePass<'_> {
             .role
             .holder
             .as_ref()
-            .filter(|it| *it != candidate && !leaves_out(Mutant::HolderFirst))?;
+            .filter(|holder| *holder != candidate && !leaves_out(Mutant::HolderFirst))?;
         // This does not apply to a drill, which stopped the primary on purpose and loses no data.
         self.evidence(None).filter(|case| case.drill.is_none())?;
         if let Some(back) = self

@@ -42,7 +42,8 @@ impl ReconcilePass<'_> {
         self.sample_primary_lsn();
         let mut far: Vec<_> =
             Some(to).filter(|to| !self.is_caught_up(to)).into_iter().cloned().collect();
-        let Some(holder) = self.role.holder.clone().filter(|it| !self.spec.is_same_region(it, to))
+        let Some(holder) =
+            self.role.holder.clone().filter(|holder| !self.spec.is_same_region(holder, to))
         else {
             return far;
         };

@@ -64,10 +64,13 @@ impl<'l> ReconcilePass<'l> {
             self.memory.candidate_unavailable_since = None;
             return None;
         };
-        if let Some(asked) = row.approval.as_ref().filter(|it| it.only_starts_failover()) {
+        if let Some(asked) = row.approval.as_ref().filter(|request| request.only_starts_failover())
+        {
             return Some(self.await_held_failover(id, asked, finding));
         }
-        if let Some(asked) = row.approval.as_ref().filter(|it| it.is_about_running_primary()) {
+        if let Some(asked) =
+            row.approval.as_ref().filter(|request| request.is_about_running_primary())
+        {
             return Some(self.await_approval_to_stop(id, asked, finding));
         }
         let is_gone = finding.verdict.calls_for_failover();
@@ -150,7 +153,7 @@ impl<'l> ReconcilePass<'l> {
             return None;
         }
         let is_recruit = |one: &InstanceSpec| {
-            fence.receipts.get(&one.name).is_some_and(|it| it.position.is_some())
+            fence.receipts.get(&one.name).is_some_and(|receipt| receipt.position.is_some())
         };
         let asked =
             self.approval_request(fence).and_then(|asked| self.spec.instance(&asked.candidate));
@@ -248,7 +251,7 @@ impl<'l> ReconcilePass<'l> {
     fn can_request_early_approval(&self) -> bool {
         let policy = self.view.state.policy_in_force(self.name);
         self.supports_approval_terms()
-            && policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Ask)
+            && policy.is_some_and(|policy| policy.loss_bound.on_violation == OnViolation::Ask)
     }
 
     fn is_renewing(&self) -> bool {
@@ -259,7 +262,8 @@ impl<'l> ReconcilePass<'l> {
     /// allows approval requests, the primary is unreachable, and no candidate is either in the
     /// primary's region or promotable on proofs alone.
     fn needs_cross_region_approval(&self) -> bool {
-        let Some(holder) = self.role.holder.as_ref().filter(|it| !self.is_reachable(it)) else {
+        let Some(holder) = self.role.holder.as_ref().filter(|holder| !self.is_reachable(holder))
+        else {
             return false;
         };
         let provable = self.check_proofs_obtainable().is_ok();
@@ -287,7 +291,8 @@ impl<'l> ReconcilePass<'l> {
             .or(row.kind.requested_candidate())?;
         // The coordinator that accepted a request for a region did not know the WAL positions, so
         // its choice of instance was provisional.
-        let region = self.view.state.extras().get(self.name).and_then(|it| it.target_region_of(id));
+        let region =
+            self.view.state.extras().get(self.name).and_then(|extras| extras.target_region_of(id));
         if let Some(region) = region.filter(|_| row.approval.is_none())
             && let Some(best) = self.best_remote_candidate(|one| one.locality.region == *region)
         {
@@ -322,13 +327,13 @@ impl<'l> ReconcilePass<'l> {
     ) -> Option<&'l InstanceName> {
         let rank = |name: &InstanceName| {
             let seen = &self.view.facts.latest_report(self.name, name)?.observation;
-            let streams = seen.receiver.as_ref().is_some_and(|it| it.is_streaming);
+            let streams = seen.receiver.as_ref().is_some_and(|receiver| receiver.is_streaming);
             seen.position.filter(|_| !streams).map(|at| self.data_rank(name, at))
         };
         let own = rank(was).filter(|_| self.engine() == EngineKind::Driver)?;
         let best = self.best_remote_candidate(|one| {
             (row.is_automatic() || region == Some(&one.locality.region))
-                && rank(&one.name).is_some_and(|it| it.exceeds(own))
+                && rank(&one.name).is_some_and(|other| other.exceeds(own))
         });
         best.map(|one| &one.name)
     }
@@ -355,7 +360,7 @@ impl<'l> ReconcilePass<'l> {
             let rank = self.spec.policy.placement.region_rank(&one.locality.region);
             let mut held = self.replayed_position(&one.name);
             if is_witness(&one.name) {
-                let others = self.spec.instances.iter().filter(could).map(|it| &it.name);
+                let others = self.spec.instances.iter().filter(could).map(|other| &other.name);
                 let others = others.filter(|name| !is_witness(name));
                 held = held.max(self.max_replay_covered_by(&one.name, others));
             }
@@ -379,12 +384,13 @@ impl<'l> ReconcilePass<'l> {
         others: impl Iterator<Item = &'n InstanceName>,
     ) -> Option<Position> {
         let report =
-            |name| self.view.facts.latest_report(self.name, name).map(|it| &it.observation);
+            |name| self.view.facts.latest_report(self.name, name).map(|fact| &fact.observation);
         let received = report(witness)?.position?;
         let covered = others.filter_map(|name| {
             let (replayed, receiver) =
                 (self.replayed_position(name)?, report(name)?.receiver.as_ref());
-            let is_relayed = receiver.is_some_and(|it| it.upstream.as_ref() == Some(witness));
+            let is_relayed =
+                receiver.is_some_and(|receiver| receiver.upstream.as_ref() == Some(witness));
             (is_relayed || received.covers(&replayed)).then_some(replayed)
         });
         covered.max()

@@ -28,8 +28,11 @@ impl ReconcilePass<'_> {
             fence.kind.requested_candidate()?,
             self.ranked_candidates(fence.kind.requested_candidate()),
         );
-        let candidate = all.iter().find(|it| it.spec.name == *to && self.is_reachable(to));
-        if let Some(fetch) = candidate.and_then(|it| self.fetch_missing_wal(fence, it)) {
+        let candidate =
+            all.iter().find(|candidate| candidate.spec.name == *to && self.is_reachable(to));
+        if let Some(fetch) =
+            candidate.and_then(|candidate| self.fetch_missing_wal(fence, candidate))
+        {
             return Some(fetch);
         }
         let is_complete = case.max_loss(to) == DataLoss::ZERO

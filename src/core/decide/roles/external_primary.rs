@@ -55,7 +55,7 @@ impl<'a> ReconcilePass<'a> {
     /// the service follows none, or if one of its instances has already been primary under Regent.
     pub(super) fn external_primary_action(&mut self) -> Option<ReconcileAction> {
         let row = self.view.state.external_primary(self.name)?;
-        if self.spec.instances.iter().any(|it| self.role.has_primary_data(&it.name)) {
+        if self.spec.instances.iter().any(|instance| self.role.has_primary_data(&instance.name)) {
             return None;
         }
         let Some(id) = row.begun else { return Some(self.advance_standby_maintenance()) };
@@ -110,13 +110,16 @@ impl<'a> ReconcilePass<'a> {
             return ReconcileAction::Fine;
         };
         let is_done = |name: &&InstanceName| {
-            self.view.facts.latest_report(self.name, name).map(|it| &it.observation).is_some_and(
-                |seen| {
-                    let streams = seen.receiver.as_ref().is_some_and(|it| it.is_streaming);
+            self.view
+                .facts
+                .latest_report(self.name, name)
+                .map(|fact| &fact.observation)
+                .is_some_and(|seen| {
+                    let streams =
+                        seen.receiver.as_ref().is_some_and(|receiver| receiver.is_streaming);
                     seen.completed_maintenance >= work.id
                         && (streams || work.kind == MaintenanceKind::Reload)
-                },
-            )
+                })
         };
         let done: BTreeSet<_> = work.remaining_instances().filter(is_done).cloned().collect();
         let title = format!("{} {}", work.kind.name(), work.id);
@@ -141,10 +144,12 @@ impl<'a> ReconcilePass<'a> {
     ) -> Result<Vec<InstanceSourceReport<'a>>, TakeoverObstacle> {
         let (view, mut heard, mut late) = (self.view, Vec::new(), Vec::new());
         for one in &self.spec.instances {
-            let fact =
-                view.facts.latest_report(self.name, &one.name).filter(|it| is_fresh(it, view.now));
+            let fact = view
+                .facts
+                .latest_report(self.name, &one.name)
+                .filter(|fact| is_fresh(fact, view.now));
             let Some((fact, source)) =
-                fact.and_then(|it| Some((it, it.observation.source.as_deref()?)))
+                fact.and_then(|fact| Some((fact, fact.observation.source.as_deref()?)))
             else {
                 continue;
             };
@@ -177,8 +182,8 @@ impl<'a> ReconcilePass<'a> {
         lasts: Micros,
     ) -> Result<SourceFinalState, TakeoverObstacle> {
         let heard = self.checked_source_reports(id)?;
-        let has_data = |it: &InstanceSpec| {
-            self.role.instances.get(&it.name).is_some_and(|row| row.data.is_some())
+        let has_data = |instance: &InstanceSpec| {
+            self.role.instances.get(&instance.name).is_some_and(|row| row.data.is_some())
         };
         let copies = || {
             heard.iter().filter(|(one, seen, _)| {
@@ -222,7 +227,10 @@ impl<'a> ReconcilePass<'a> {
             candidate: candidate.name.clone(),
             holds,
             standbys: copies().map(|(one, ..)| one.name.clone()).collect(),
-            tip: known.flatten().max_by_key(|it| it.external_sort_key()).unwrap_or(holds),
+            tip: known
+                .flatten()
+                .max_by_key(|position| position.external_sort_key())
+                .unwrap_or(holds),
             is_shut_down: source.ends_with_shutdown && stayed_down,
             behind_ms: source.lag_ms,
             silent: source.unreachable_hosts.clone(),

@@ -28,7 +28,7 @@ impl ReconcilePass<'_> {
             .role
             .instances
             .iter()
-            .filter(|(_, row)| row.data.is_some_and(|it| it.out_of_recovery));
+            .filter(|(_, row)| row.data.is_some_and(|data| data.out_of_recovery));
         let leading: Vec<_> = leading.map(|(name, _)| self.spec.instance(name)).collect();
         let keeps_role = self.role.epoch != Epoch::NONE
             && matches!(leading[..], [Some(one)] if one.is_promotable());
@@ -60,7 +60,8 @@ impl ReconcilePass<'_> {
         let last_primary = granted.next_back().filter(|_| {
             let mut positions = reported.iter().filter_map(|(_, data)| data.as_ref()?.position);
             self.engine() == EngineKind::Driver
-                && positions.any(|it| DataExtent::from_position(it) == DataExtent::Unknown)
+                && positions
+                    .any(|position| DataExtent::from_position(position) == DataExtent::Unknown)
         });
         let by_timeline = self.evidence(None).is_some_and(|case| case.compares_timelines());
         let electable = reported
@@ -151,7 +152,8 @@ impl ReconcilePass<'_> {
 /// data is compared by timeline and LSN if `by_timeline` is set, and otherwise by epoch and
 /// position.
 fn data_recency_key(data: &DataIdentity, by_timeline: bool) -> impl Ord + use<> {
-    let on_timeline = data.position.filter(|_| by_timeline).map(|it| (it.timeline, it.end));
+    let on_timeline =
+        data.position.filter(|_| by_timeline).map(|position| (position.timeline, position.end));
     let by_epoch = (!by_timeline).then_some((data.epoch, data.position));
     (data.out_of_recovery, on_timeline, by_epoch)
 }

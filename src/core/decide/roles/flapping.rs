@@ -49,7 +49,9 @@ impl ReconcilePass<'_> {
             EngineKind::Exec => self.is_reachable(holder),
             EngineKind::Driver => false,
         });
-        holder.and_then(|it| self.cooldown_blocker(it)).or_else(|| self.zone_budget_blocker())
+        holder
+            .and_then(|holder| self.cooldown_blocker(holder))
+            .or_else(|| self.zone_budget_blocker())
     }
 
     /// Returns the reason to delay a failover if `holder` was already failed over automatically

@@ -44,9 +44,12 @@ impl ReconcilePass<'_> {
                 .facts
                 .latest_report(self.name, name)
                 .filter(|_| self.has_fresh_report(name));
-            fact.and_then(|it| it.observation.receiver.as_ref()).is_some_and(|receiver| {
+            fact.and_then(|fact| fact.observation.receiver.as_ref()).is_some_and(|receiver| {
                 receiver.is_streaming
-                    && receiver.upstream.as_ref().is_none_or(|it| !self.is_reachable(it))
+                    && receiver
+                        .upstream
+                        .as_ref()
+                        .is_none_or(|upstream| !self.is_reachable(upstream))
             })
         };
         self.role.instances.keys().filter(streams).map(InstanceName::as_str).collect()
@@ -66,7 +69,7 @@ impl ReconcilePass<'_> {
                 .facts
                 .latest_report(self.name, name)
                 .filter(|_| self.has_fresh_report(name));
-            fact.map(|it| &it.observation).is_some_and(|seen| {
+            fact.map(|fact| &fact.observation).is_some_and(|seen| {
                 let is_blocked = seen.condition(ConditionKind::CommitsWait).is_some()
                     && !seen.senders.iter().any(|sender| sender.is_streaming);
                 seen.serving_epoch != Epoch::NONE && !is_blocked
@@ -93,7 +96,7 @@ impl ReconcilePass<'_> {
     /// primary reports or none ever existed.
     pub(super) fn fence_former_primary(&self) -> Option<ReconcileAction> {
         let case = self.evidence(None).filter(|case| case.needs_former_fence())?;
-        if case.returned_primary().is_some_and(|it| self.has_accepted_writes(it)) {
+        if case.returned_primary().is_some_and(|primary| self.has_accepted_writes(primary)) {
             return None;
         }
         let wait = |why: &str| Some(ReconcileAction::Wait(format!("no first primary yet: {why}")));
@@ -137,8 +140,8 @@ impl ReconcilePass<'_> {
         let (fence, now) = (open.fence, self.view.now);
         let standbys: BTreeSet<_> = open.receipts.keys().cloned().collect();
         let known = self.memory.detached.take();
-        let known = known.filter(|it| it.fence == fence && it.standbys == standbys);
-        let since = known.map_or(now, |it| it.since);
+        let known = known.filter(|known| known.fence == fence && known.standbys == standbys);
+        let since = known.map_or(now, |known| known.since);
         self.memory.detached = Some(DetachTimer { fence, standbys: standbys.clone(), since });
 
         let case = self.evidence(None)?;

@@ -42,8 +42,10 @@ impl ReconcilePass<'_> {
         let (holder, set) = (self.role.holder.as_ref()?, self.role.set.as_ref()?);
         let (facts, now) = (self.view.facts, self.view.now);
         let own = &facts.latest_report(self.name, holder)?.observation;
-        let streams =
-            own.senders.iter().filter(|it| it.is_streaming && set.members.contains(&it.standby));
+        let streams = own
+            .senders
+            .iter()
+            .filter(|sender| sender.is_streaming && set.members.contains(&sender.standby));
         let lacks = own.run_state == ServerRunState::Primary && streams.count() < set.k as usize;
         if !lacks
             || self.spec.policy.mode != ReplicationMode::Quorum
@@ -53,8 +55,10 @@ impl ReconcilePass<'_> {
         }
         let others = verdict::collect_peer_votes(self.spec, self.name, holder, facts, now);
         let is_cut_off = others.reached_by.is_empty() && !others.missed_by.is_empty();
-        let tried: BTreeSet<_> = self.unpromoted_grants().filter(|it| *it != holder).collect();
-        let has_returned = self.unpromoted_grants().filter(|it| *it == holder).count() > 1;
+        let tried: BTreeSet<_> =
+            self.unpromoted_grants().filter(|grantee| *grantee != holder).collect();
+        let has_returned =
+            self.unpromoted_grants().filter(|grantee| *grantee == holder).count() > 1;
         let rivals = self.spec.instances.iter().filter(|one| one.name != *holder);
         let (hopeful, lacking_standbys): (Vec<_>, Vec<_>) = rivals.partition(|one| {
             let name = &one.name;
@@ -97,7 +101,8 @@ impl ReconcilePass<'_> {
             let fact =
                 self.view.facts.latest_report(self.name, name).filter(|_| self.is_reachable(name));
             fact.is_some_and(|fact| {
-                match fact.observation.peer_probes.iter().find(|it| it.instance == *candidate) {
+                match fact.observation.peer_probes.iter().find(|probe| probe.instance == *candidate)
+                {
                     // A refused connection shows that the host is reachable.
                     Some(sight) => sight.refused || !sight.has_failed(),
                     None => !is_cut_off || Some(*name) != self.role.holder.as_ref(),

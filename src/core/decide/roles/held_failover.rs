@@ -81,8 +81,11 @@ impl<'l> ReconcilePass<'l> {
 
     /// Returns the standbys that an automatic failover could promote now.
     pub(super) fn possible_successors(&self) -> impl Iterator<Item = &'l InstanceSpec> {
-        let others =
-            self.spec.instances.iter().filter(|it| Some(&it.name) != self.role.holder.as_ref());
+        let others = self
+            .spec
+            .instances
+            .iter()
+            .filter(|instance| Some(&instance.name) != self.role.holder.as_ref());
         others.filter(|one| self.could_take_over(one))
     }
 
@@ -93,7 +96,7 @@ impl<'l> ReconcilePass<'l> {
             self.role
                 .holder
                 .as_ref()
-                .is_some_and(|it| self.spec.policy_requires_approval(it, &one.name))
+                .is_some_and(|holder| self.spec.policy_requires_approval(holder, &one.name))
         };
         self.possible_successors().map(asks).min() == Some(true)
     }

@@ -20,7 +20,7 @@ impl ReconcilePass<'_> {
             .view
             .facts
             .latest_report(self.name, holder)
-            .filter(|it| is_fresh(it, self.view.now));
+            .filter(|fact| is_fresh(fact, self.view.now));
         let stops = |seen: &&Observation| seen.condition(ConditionKind::HostStops).is_some();
         let Some(seen) = fact.map(|fact| &fact.observation).filter(stops) else {
             return ReconcileAction::Fine;

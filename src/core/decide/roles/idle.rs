@@ -115,7 +115,7 @@ impl ReconcilePass<'_> {
             return None;
         }
         // End the idle period one microsecond after the first agent would count as unresponsive.
-        let first = heard().map(|it| it.silence_timeout().0 + 1 - it.age(now).0).min();
+        let first = heard().map(|fact| fact.silence_timeout().0 + 1 - fact.age(now).0).min();
         let all_rest = heard().all(|fact| fact.observation.idle_interval_ms > 0);
         let length = Micros(first?).min(if all_rest {
             MAX_IDLE_PERIOD_WITH_IDLE_AGENTS

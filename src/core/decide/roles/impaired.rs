@@ -39,7 +39,7 @@ impl<'l> ReconcilePass<'l> {
         let shut_out = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
         let blocked = self
             .first_condition(holder, &WRITE_BLOCKING_CONDITIONS)
-            .map(|it| (PrimaryVerdict::WritesBlocked, say(it)));
+            .map(|condition| (PrimaryVerdict::WritesBlocked, say(condition)));
         blocked.or_else(|| {
             let found = self.first_condition(holder, &shut_out)?;
             let why = reason!(agent_shut_out, why = say(found));
@@ -55,7 +55,7 @@ impl<'l> ReconcilePass<'l> {
     pub(super) fn escalate_full_disk(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let Some(holder) = self.role.holder.as_ref() else { return finding };
         let full = self.first_condition(holder, &[ConditionKind::DiskFull]);
-        let lasts = full.is_some_and(|it| it.since_ms >= DISK_FULL_GRACE_MS);
+        let lasts = full.is_some_and(|condition| condition.since_ms >= DISK_FULL_GRACE_MS);
         let loses_nothing = self.spec.policy.mode == ReplicationMode::Quorum;
         if finding.verdict != PrimaryVerdict::Healthy || !lasts || !loses_nothing {
             return finding;
@@ -76,7 +76,9 @@ impl<'l> ReconcilePass<'l> {
     /// Returns true if the primary's agent has recently reported a full disk.
     pub(super) fn is_primary_disk_full(&self) -> bool {
         let holder = self.role.holder.as_ref();
-        holder.is_some_and(|it| self.first_condition(it, &[ConditionKind::DiskFull]).is_some())
+        holder.is_some_and(|holder| {
+            self.first_condition(holder, &[ConditionKind::DiskFull]).is_some()
+        })
     }
 
     /// Returns true unless the instance has recently reported a full or stalled disk.

@@ -79,8 +79,9 @@ impl ReconcilePass<'_> {
     pub(super) fn reconcile_maintenance(&mut self) -> ReconcileAction {
         let (state, now) = (self.view.state, self.view.now);
         let row = state.maintenance().get(self.name);
-        let (work, permit) = row.map_or((None, None), |it| (it.running_task(), it.permit.as_ref()));
-        let former = state.extras().get(self.name).and_then(|it| it.former_names.as_ref());
+        let (work, permit) =
+            row.map_or((None, None), |row| (row.running_task(), row.permit.as_ref()));
+        let former = state.extras().get(self.name).and_then(|extras| extras.former_names.as_ref());
         let health =
             ServiceHealth::of(self.view, self.name).ok().filter(|_| self.has_collected_reports);
         let Some(health) =
@@ -92,7 +93,7 @@ impl ReconcilePass<'_> {
         let freeze_reason =
             self.active_freeze().map(|freeze_reason| reason!(freeze_holds, freeze = freeze_reason));
         let memory = &mut self.memory.maintenance;
-        let id = permit.map(|it| it.id).or(work.map(|it| it.id)).unwrap_or_default();
+        let id = permit.map(|permit| permit.id).or(work.map(|task| task.id)).unwrap_or_default();
         let (_, since) = *memory.current_step.insert(match memory.current_step {
             Some(known) if known.0 == id => known,
             _ => (id, now),
@@ -122,7 +123,7 @@ impl<'a> MaintenanceReconciler<'a> {
         let ServiceHealth { view, spec, primary, .. } = self.health;
         // While the primary restarts, its standbys lose their streams through no fault of their
         // own, so they still count as streaming.
-        let is_excused = permit.is_some_and(|it| it.instance == *primary);
+        let is_excused = permit.is_some_and(|permit| permit.instance == *primary);
         for one in spec.instances.iter().filter(|one| one.name != *primary) {
             if is_excused || self.health.may_stream(&one.name) {
                 self.memory.last_streamed_at.insert(one.name.clone(), view.now);
@@ -176,8 +177,11 @@ impl<'a> MaintenanceReconciler<'a> {
         permit: Option<&Permit>,
     ) -> ReconcileAction {
         let title = format!("{} {}", work.kind.name(), work.id);
-        let done: BTreeSet<_> =
-            work.remaining_instances().filter(|it| self.is_done(work, it)).cloned().collect();
+        let done: BTreeSet<_> = work
+            .remaining_instances()
+            .filter(|instance| self.is_done(work, instance))
+            .cloned()
+            .collect();
         if !done.is_empty() {
             let text = format!("{title}: {} done", join_names(&done));
             // A permit held by another instance stays valid. In an operation without permits, the
@@ -244,9 +248,9 @@ impl<'a> MaintenanceReconciler<'a> {
     ) -> Result<ReconcileAction, Reason> {
         let (health, instance) = (&self.health, &permit.instance);
         let seen = health.fresh_report(instance);
-        let serves = seen.is_some_and(|it| it.run_state == ServerRunState::Primary)
+        let serves = seen.is_some_and(|seen| seen.run_state == ServerRunState::Primary)
             || health.may_stream(instance);
-        if serves && seen.is_none_or(|it| it.completed_maintenance < work.id) {
+        if serves && seen.is_none_or(|seen| seen.completed_maintenance < work.id) {
             // Repeat the stop check here, because the state machine learns of a lost stream only
             // when the set of synchronous standbys changes.
             if let StopCheckResult::Waits(why) = self.check_stop(work, instance) {
@@ -356,7 +360,7 @@ impl<'a> MaintenanceReconciler<'a> {
             // A switchover without a specified target only considers standbys within
             // `max_failover_scope`.
             spec.instance(one)
-                .is_some_and(|it| super::is_in_scope(spec, spec.instance(primary), it))
+                .is_some_and(|instance| super::is_in_scope(spec, spec.instance(primary), instance))
                 && check_promotable(spec, role, one).is_ok()
                 && self.health.stream_reports(one)[1] == Some(true)
         });
@@ -365,7 +369,7 @@ impl<'a> MaintenanceReconciler<'a> {
         let must_stay = self
             .health
             .fresh_report(primary)
-            .is_some_and(|it| it.restart_lowers_setting || is_login_blocked(it));
+            .is_some_and(|seen| seen.restart_lowers_setting || is_login_blocked(seen));
         Ok(work.kind == MaintenanceKind::Restart { in_place: true } || must_stay || !has_heir)
     }
 
@@ -388,7 +392,7 @@ impl<'a> MaintenanceReconciler<'a> {
             let fails = self
                 .health
                 .fresh_report(one)
-                .and_then(|it| it.condition(ConditionKind::StartsFail));
+                .and_then(|seen| seen.condition(ConditionKind::StartsFail));
             work.turn == RestartTurn::Standbys
                 && fails.is_none()
                 && self.has_streamed_within(one, SLOW_RESTART_THRESHOLD)
@@ -397,7 +401,7 @@ impl<'a> MaintenanceReconciler<'a> {
             work.remaining_instances().partition(is_restarting);
         let obstacle = |one: &InstanceName| {
             let mut streaming = self.streaming_for_stop_check(one);
-            streaming.extend(restarting.iter().map(|it| (*it).clone()));
+            streaming.extend(restarting.iter().map(|name| (*name).clone()));
             let answer = match restarting.is_empty() {
                 true => self.health.may_stop(one, &streaming),
                 false => self.health.may_stop_by_log(one, &streaming),
@@ -484,8 +488,8 @@ impl<'a> MaintenanceReconciler<'a> {
             return None;
         }
         for instance in due.filter(|one| *one != self.health.primary) {
-            let seen = self.health.fresh_report(instance).filter(|it| !it.is_delayed());
-            let at = seen.and_then(|it| Some((it.position?.end, it.replay_lag_bytes)));
+            let seen = self.health.fresh_report(instance).filter(|seen| !seen.is_delayed());
+            let at = seen.and_then(|seen| Some((seen.position?.end, seen.replay_lag_bytes)));
             let keeps_up = at.is_none_or(|(end, backlog)| {
                 let (mark, since) =
                     *self.memory.received_lsn_samples.entry(instance.clone()).or_insert((end, now));

@@ -342,7 +342,7 @@ impl RoleDecider {
         // To the standbys, a planned restart of the primary looks like a failure, so do not shorten
         // the wait during maintenance.
         let is_meant =
-            || view.state.maintenance().get(&spec.name).is_some_and(|it| it.permit.is_some());
+            || view.state.maintenance().get(&spec.name).is_some_and(|row| row.permit.is_some());
         let led = view.now.since(self.leader_since);
         !matches!(view.skew, SkewVerdict::Differs { .. })
             && (led >= REPORT_COLLECTION_TIME

@@ -283,11 +283,9 @@ impl ReconcilePass<'_> {
             verdict::is_fresh(fact, self.view.now)
                 && seen.run_state == ServerRunState::Standby
                 && (seen.is_delayed()
-                    || self
-                        .role
-                        .holder
-                        .as_ref()
-                        .is_some_and(|it| self.view.facts.receives_wal_from(self.name, seen, it)))
+                    || self.role.holder.as_ref().is_some_and(|holder| {
+                        self.view.facts.receives_wal_from(self.name, seen, holder)
+                    }))
         })
     }
 }

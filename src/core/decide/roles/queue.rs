@@ -98,7 +98,7 @@ impl RoleDecider {
             .verdict_counts
             .iter()
             .map(|(verdict, count)| (*verdict, *count))
-            .filter(|it| it.1 > 0)
+            .filter(|entry| entry.1 > 0)
     }
 
     /// Returns the services to reconcile now: those that have changed, those with new agent

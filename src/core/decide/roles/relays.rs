@@ -45,7 +45,7 @@ fn is_receiving_wal(seen: &Observation) -> bool {
         && seen
             .receiver
             .as_ref()
-            .is_some_and(|it| it.is_streaming && it.silent_ms < STREAM_SILENT_MS)
+            .is_some_and(|receiver| receiver.is_streaming && receiver.silent_ms < STREAM_SILENT_MS)
 }
 
 impl ServiceHealth<'_> {
@@ -80,31 +80,36 @@ impl ReconcilePass<'_> {
         let chains = RelayTopology::of(
             self.spec,
             self.role,
-            extras.map(|it| &**it),
-            maintenance.map(|it| &**it),
+            extras.map(|row| &**row),
+            maintenance.map(|row| &**row),
         )?;
         let health = ServiceHealth::of(self.view, self.name)
             .ok()
-            .filter(|it| it.open_role_change().is_none())?;
+            .filter(|health| health.open_role_change().is_none())?;
         let primary = health
             .fresh_report(health.primary)
-            .filter(|it| it.run_state == ServerRunState::Primary)?;
+            .filter(|seen| seen.run_state == ServerRunState::Primary)?;
         let chosen = BTreeSet::from_iter(chains.chosen_relays().cloned());
-        self.memory.relays.faulty_since.retain(|it, _| chosen.contains(it));
+        self.memory.relays.faulty_since.retain(|relay, _| chosen.contains(relay));
         // PostgreSQL synchronizes logical failover slots only to a standby that streams directly
         // from the primary, so such slots rule out relays.
         if primary.gauges.has_failover_slots {
             return (!chosen.is_empty())
                 .then(|| (BTreeSet::new(), reason!(relays_and_logical_slots)));
         }
-        let regions = BTreeSet::from_iter(self.spec.instances.iter().map(|it| &it.locality.region));
+        let regions = BTreeSet::from_iter(
+            self.spec.instances.iter().map(|instance| &instance.locality.region),
+        );
         regions.into_iter().find_map(|region| {
-            let is_elsewhere = |it: &InstanceName| {
-                self.spec.instance(it).is_some_and(|it| it.locality.region != *region)
+            let is_elsewhere = |relay: &InstanceName| {
+                self.spec
+                    .instance(relay)
+                    .is_some_and(|instance| instance.locality.region != *region)
             };
             let mut others = chosen.clone();
             others.retain(is_elsewhere);
-            let present = chosen.difference(&others).find(|it| self.spec.instance(it).is_some());
+            let present =
+                chosen.difference(&others).find(|relay| self.spec.instance(relay).is_some());
             let (next, reason) = self.choose_region_relay(chains, &health, region, present)?;
             others.extend(next);
             Some((others, reason))
@@ -126,12 +131,13 @@ impl ReconcilePass<'_> {
         let direct = |name| {
             health
                 .fresh_report(name)
-                .filter(|it| is_receiving_wal(it) && it.is_following(health.primary))
+                .filter(|seen| is_receiving_wal(seen) && seen.is_following(health.primary))
         };
-        let here = self.spec.instances.iter().filter(|it| it.locality.region == region);
-        let ranked = here.filter(|it| Some(&it.name) != present).filter_map(|one| {
+        let here = self.spec.instances.iter().filter(|instance| instance.locality.region == region);
+        let ranked = here.filter(|instance| Some(&instance.name) != present).filter_map(|one| {
             let (name, count) = (&one.name, chains.downstream_standbys(&one.name).len());
-            let seen = health.fresh_report(name).filter(|it| is_receiving_wal(it) && count > 0)?;
+            let seen =
+                health.fresh_report(name).filter(|seen| is_receiving_wal(seen) && count > 0)?;
             let (is_untried, keeps_up) =
                 (!replaced_at.contains_key(name), !health.lags_as_relay(seen));
             // A recently replaced relay must first show that it streams directly from the primary

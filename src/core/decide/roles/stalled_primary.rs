@@ -93,10 +93,14 @@ impl<'l> ReconcilePass<'l> {
         let away = self.memory.candidate_unavailable_since.take().unwrap_or(self.view.now);
         // The verdict stays healthy for the first seconds of each stall, so also check that the
         // agent's probe has not failed.
-        let report =
-            self.role.holder.as_ref().and_then(|it| self.view.facts.latest_report(self.name, it));
-        let answers = report
-            .is_some_and(|it| !matches!(it.observation.probe, LoginProbeResult::Failed { .. }));
+        let report = self
+            .role
+            .holder
+            .as_ref()
+            .and_then(|holder| self.view.facts.latest_report(self.name, holder));
+        let answers = report.is_some_and(|report| {
+            !matches!(report.observation.probe, LoginProbeResult::Failed { .. })
+        });
         if self.has_primary_recovered(asked, finding.verdict == PrimaryVerdict::Healthy && answers)
         {
             return self.propose_abort(id, reason!(primary_is_back));
@@ -148,7 +152,7 @@ impl<'l> ReconcilePass<'l> {
         // Compare the candidates only if the requested one has stopped advancing. Standbys that
         // still receive data overtake each other, and the request would keep alternating between
         // them.
-        let is_at_rest = asked.terms.as_ref().is_some_and(|it| it.least == holds);
+        let is_at_rest = asked.terms.as_ref().is_some_and(|terms| terms.least == holds);
         let is_behind = is_at_rest
             && holds
                 .zip(self.last_reported_position(best))

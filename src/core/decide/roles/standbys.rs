@@ -98,7 +98,7 @@ impl ReconcilePass<'_> {
             let seen =
                 seen.filter(|seen| seen.run_state == ServerRunState::Standby && !seen.is_delayed());
             let cut_off = seen
-                .is_some_and(|it| self.view.facts.relay_of(self.name, it, &holder).is_none())
+                .is_some_and(|seen| self.view.facts.relay_of(self.name, seen, &holder).is_none())
                 && !own.is_streaming_to(&one.name);
             if !cut_off {
                 self.memory.not_streaming_since.remove(&one.name);

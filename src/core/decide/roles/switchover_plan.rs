@@ -94,7 +94,7 @@ impl ReconcilePass<'_> {
                 .instances
                 .get(holder)
                 .is_some_and(|row| row.fencer == FencerGuarantee::Weak)
-            && fact.is_some_and(|it| it.observation.fencer.has_kernel_deadline != Some(true))
+            && fact.is_some_and(|fact| fact.observation.fencer.has_kernel_deadline != Some(true))
     }
 
     /// Returns true if the switchover should skip its checkpoint, because the primary has too few

@@ -24,7 +24,8 @@ impl ReconcilePass<'_> {
         let (facts, now) = (self.view.facts, self.view.now);
         let misses = |fact: &InstanceFact| {
             let mut sights = fact.observation.peer_probes.iter();
-            is_fresh(fact, now) && sights.any(|it| it.instance == *holder && it.has_failed())
+            is_fresh(fact, now)
+                && sights.any(|probe| probe.instance == *holder && probe.has_failed())
         };
         let fails = |fact: &InstanceFact| {
             let seen = &fact.observation;

@@ -48,8 +48,9 @@ impl ReconcilePass<'_> {
         for name in &hold.witnesses {
             let fence = self.role.fence.as_ref();
             if let Some(receipt) = fence.and_then(|fence| fence.receipts.get(name)) {
-                let covers =
-                    |(at, _): &&(Position, _)| receipt.position.is_some_and(|it| at.covers(&it));
+                let covers = |(at, _): &&(Position, _)| {
+                    receipt.position.is_some_and(|position| at.covers(&position))
+                };
                 let since = ends.reported.get(name).filter(covers).map_or(now, |(_, since)| *since);
                 let known = ends.detached.get(name).filter(|(fence, _)| *fence == receipt.fence);
                 let since = known.map_or(since, |(_, known)| known.earlier(since));
@@ -58,7 +59,7 @@ impl ReconcilePass<'_> {
                 .view
                 .facts
                 .latest_report(self.name, name)
-                .and_then(|it| it.observation.position)
+                .and_then(|fact| fact.observation.position)
                 && ends.reported.get(name).is_none_or(|(known, _)| *known != at)
             {
                 ends.reported.insert(name.clone(), (at, now));
@@ -98,7 +99,8 @@ impl ReconcilePass<'_> {
     /// True if a witness of the primary's failsafe mode has acknowledged the fence, or is reachable
     /// and so can still acknowledge it.
     pub(super) fn has_available_witness(&self, case: &FailoverEvidence<'_>) -> bool {
-        let has_receipt = |name| self.role.fence.iter().any(|it| it.receipts.contains_key(name));
+        let has_receipt =
+            |name| self.role.fence.iter().any(|fence| fence.receipts.contains_key(name));
         case.failsafe_witnesses().any(|name| has_receipt(name) || self.is_reachable(name))
     }
 

@@ -130,7 +130,11 @@ pub(super) fn record_problems(
         return;
     }
     let from = OldPrimary(row.from.clone());
-    let approver = row.approval.as_ref().and_then(|it| it.answer.as_ref()).map(|it| it.by.clone());
+    let approver = row
+        .approval
+        .as_ref()
+        .and_then(|request| request.answer.as_ref())
+        .map(|answer| answer.by.clone());
     let waived_by = (row.out == Some(FencingProof::Approved)).then(|| approver.unwrap_or_default());
     let loss = (row.loss.ms != Some(0)).then_some(row.loss);
     if waived_by.is_none() && loss.is_none() {
@@ -143,7 +147,7 @@ pub(super) fn record_problems(
     let mut record = history_of(tx, name);
     let all = record.aftermath.get_or_insert_default();
     if all.len() >= MAX_UNRESOLVED_FAILOVERS {
-        all.remove(all.iter().position(|it| it.waived_by.is_none()).unwrap_or(0));
+        all.remove(all.iter().position(|entry| entry.waived_by.is_none()).unwrap_or(0));
     }
     all.push(FailoverAftermath { operation: id, from, at: tx.proposed_at, waived_by, loss, disk });
     tx.set_record(name, Some(record));
@@ -161,12 +165,12 @@ pub(in crate::state) fn resolve_problems(
     tx.tables().services().get(name).ok_or_else(|| not_found("service", name))?;
     let (mut record, mut notes) = (history_of(tx, name), Vec::new());
     let mut all = record.aftermath.take().unwrap_or_default();
-    for it in all.iter_mut().filter(|it| operation.is_none_or(|id| id == it.operation)) {
-        let (resource, from) = (format!("{name}/{}", it.operation), &it.from.to_string());
-        if it.waived_by.take_if(|_| closed.fence).is_some() {
+    for entry in all.iter_mut().filter(|entry| operation.is_none_or(|id| id == entry.operation)) {
+        let (resource, from) = (format!("{name}/{}", entry.operation), &entry.from.to_string());
+        if entry.waived_by.take_if(|_| closed.fence).is_some() {
             notes.push(("fence.confirmed", resource.clone(), reason!(old_primary_is_gone, from)));
         }
-        if it.loss.take_if(|_| closed.loss).is_some() {
+        if entry.loss.take_if(|_| closed.loss).is_some() {
             notes.push(("loss.acknowledged", resource, reason!(loss_acknowledged, from)));
         }
     }
@@ -176,7 +180,7 @@ pub(in crate::state) fn resolve_problems(
     for (what, resource, outcome) in notes {
         tx.audit(what, &resource, why, outcome);
     }
-    all.retain(|it| it.waived_by.is_some() || it.loss.is_some());
+    all.retain(|entry| entry.waived_by.is_some() || entry.loss.is_some());
     record.aftermath = Some(all).filter(|all| !all.is_empty());
     tx.set_record(name, Some(record));
     Ok(Reply::Done { revision: tx.revision })

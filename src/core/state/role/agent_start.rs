@@ -258,8 +258,9 @@ fn classify_start(
         return AgentStartKind::Old(reason!(other_disk));
     }
     let same = start.nonce == row.nonce;
-    let is_unanswered =
-        |it: &UntrustedAdmission| it.presented == start.boot && it.receipt.is_none();
+    let is_unanswered = |admission: &UntrustedAdmission| {
+        admission.presented == start.boot && admission.receipt.is_none()
+    };
     if same && row.doubt.as_deref().is_some_and(is_unanswered) {
         return AgentStartKind::Same;
     }

@@ -173,7 +173,7 @@ pub(in crate::state) fn announce_on_behalf_of(
     let reply = announce(tx, name, kind, seen, reason)?;
     let key = (name.clone(), tx.revision);
     let row = tx.tables().operations().get(&key);
-    let row = row.map(|it| RoleOperation { by: by.to_owned(), ..RoleOperation::clone(it) });
+    let row = row.map(|stored| RoleOperation { by: by.to_owned(), ..RoleOperation::clone(stored) });
     tx.set_operation(&key, row);
     Ok(reply)
 }

@@ -273,8 +273,10 @@ pub(super) fn open_request(
         question;
     // Keep the open request unless the proposal explicitly replaces it. Otherwise a duplicate
     // proposal would discard the votes already cast.
-    if let Some(open) =
-        row.approval.as_ref().filter(|it| Some(it.id) != replaces.as_ref().map(|it| it.0))
+    if let Some(open) = row
+        .approval
+        .as_ref()
+        .filter(|request| Some(request.id) != replaces.as_ref().map(|replaced| replaced.0))
     {
         return Ok(Reply::Unchanged { revision: open.id });
     }
@@ -294,8 +296,8 @@ pub(super) fn open_request(
     let loss = case.loss_for_approvers(&candidate, candidate_position);
     let without_out = overrides.contains(&OverridableRule::UnprovenFence);
     let why = replaces.as_ref().map_or(Reason::NONE, |(id, why)| reason!(replaces_void, id, why));
-    let freeze = role.holder.as_ref().and_then(|it| {
-        find_freeze(tx.tables(), name, it, TimeSpan::starting_at(tx.proposed_at, 1))
+    let freeze = role.holder.as_ref().and_then(|holder| {
+        find_freeze(tx.tables(), name, holder, TimeSpan::starting_at(tx.proposed_at, 1))
     });
     let is_frozen = freeze.is_some() && row.is_automatic() && role.fence.is_none();
     let is_sound = role.untrusted_admission(&candidate).is_none();
@@ -338,7 +340,7 @@ pub(super) fn withdraw_for_renewal(tx: &mut Transaction<'_>, name: &ServiceName)
     // An agent keeps renewing while its server is dead or stalled. Requests for such failovers
     // therefore survive renewals, and the Raft leader withdraws them itself.
     let is_asked = |row: &RoleOperation| {
-        row.approval.as_ref().map_or(row.is_automatic(), |it| !it.outlasts_renewals())
+        row.approval.as_ref().map_or(row.is_automatic(), |request| !request.outlasts_renewals())
     };
     if row.is_some_and(|row| row.is_announced_failover() && is_asked(row))
         && !leaves_out(Mutant::RenewalWithdraws)

@@ -105,13 +105,14 @@ pub(super) fn request_policy_approval(
     announce_with_request(tx, name, cause, seen, |tx, verdict| {
         let (service, role) = load_role(tx, name)?;
         let now = TimeSpan::starting_at(tx.proposed_at, 1);
-        let freeze = role.holder.as_ref().and_then(|it| find_freeze(tx.tables(), name, it, now));
+        let freeze =
+            role.holder.as_ref().and_then(|holder| find_freeze(tx.tables(), name, holder, now));
         let policy = reason!(policy_asks, when = service.spec.policy.failover_approval());
-        let why =
-            freeze.map_or(policy.clone(), |it| reason!(and_freeze, why = policy, freeze = it));
+        let why = freeze
+            .map_or(policy.clone(), |window| reason!(and_freeze, why = policy, freeze = window));
         // Shorten the parts so that the whole message fits. Truncating the whole message would drop
         // its reason code, which identifies the kind of request.
-        let [why, proof] = [why, proof].map(|it| truncate_reason(it, MAX_TEXT_BYTES / 3));
+        let [why, proof] = [why, proof].map(|text| truncate_reason(text, MAX_TEXT_BYTES / 3));
         Ok(PreFenceRequest {
             kind: FenceKind::Failover { verdict, to: Some(candidate.clone()) },
             question: reason!(ask_before_failover, candidate, why, proof),
@@ -145,12 +146,12 @@ pub(super) fn request_loss_approval(
         }
         let holder = role.holder.as_ref();
         let policy_asks =
-            holder.is_some_and(|it| service.spec.policy_requires_approval(it, &candidate));
-        let freeze = holder.and_then(|it| {
-            find_freeze(tx.tables(), name, it, TimeSpan::starting_at(tx.proposed_at, 1))
+            holder.is_some_and(|holder| service.spec.policy_requires_approval(holder, &candidate));
+        let freeze = holder.and_then(|holder| {
+            find_freeze(tx.tables(), name, holder, TimeSpan::starting_at(tx.proposed_at, 1))
         });
-        let why = freeze.map_or(why.clone(), |it| reason!(and_freeze, why, freeze = it));
-        let [why, proof] = [why, proof].map(|it| truncate_reason(it, MAX_TEXT_BYTES / 3));
+        let why = freeze.map_or(why.clone(), |window| reason!(and_freeze, why, freeze = window));
+        let [why, proof] = [why, proof].map(|text| truncate_reason(text, MAX_TEXT_BYTES / 3));
         Ok(PreFenceRequest {
             kind: FenceKind::Failover { verdict, to: Some(candidate.clone()) },
             question: reason!(ask_to_stop_primary, candidate, why, proof),
@@ -203,8 +204,9 @@ fn announce_with_request(
     };
     let (least, estimated) =
         if is_about_loss { (candidate_position, None) } else { (None, candidate_position) };
-    let likely_ms =
-        estimated.filter(|_| loss != DataLoss::ZERO).and_then(|it| case.likely_loss_ms_at(&it));
+    let likely_ms = estimated
+        .filter(|_| loss != DataLoss::ZERO)
+        .and_then(|position| case.likely_loss_ms_at(&position));
     let reply = announcement::announce(tx, name, kind, seen, reason)?;
     let (id, key) = (tx.revision, (name.clone(), tx.revision));
     let terms = ApprovalTerms {

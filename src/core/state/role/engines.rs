@@ -31,7 +31,7 @@ impl ServiceRole {
     /// program without data only if none of its agents reports a database system identifier.
     pub fn engine(&self, spec: &ServiceSpec, level: u32) -> EngineKind {
         let has_none =
-            || self.instances.values().all(|row| row.data.is_some_and(|it| it.system == 0));
+            || self.instances.values().all(|row| row.data.is_some_and(|data| data.system == 0));
         match spec.engine {
             EngineKind::Exec if level < ENGINES_LEVEL || !has_none() => EngineKind::Postgres,
             declared => declared,

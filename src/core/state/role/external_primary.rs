@@ -54,7 +54,7 @@ pub(in crate::state) fn check_follow_change(
     spec: &ServiceSpec,
 ) -> Result<(), Rejection> {
     let (service, Some(role)) = (&spec.name, rows.roles().get(&spec.name)) else { return Ok(()) };
-    let has_row = rows.extras().get(service).is_some_and(|it| it.outside.is_some());
+    let has_row = rows.extras().get(service).is_some_and(|extras| extras.outside.is_some());
     let has_copy = role.instances.values().any(|row| row.data.is_some());
     let (problem, fix) = match spec.policy.follow {
         Some(_) if !has_row && role.epoch != Epoch::NONE => {
@@ -78,17 +78,17 @@ pub(in crate::state) fn check_follow_change(
 pub(in crate::state) fn apply_declaration(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     let (name, rows) = (&spec.name, tx.tables());
     let was = rows.services().get(name).and_then(|row| row.spec.policy.follow.as_ref());
-    let hosts = |follow: Option<&FollowPolicy>| follow.map(|it| it.hosts.clone());
+    let hosts = |follow: Option<&FollowPolicy>| follow.map(|policy| policy.hosts.clone());
     if hosts(was.map(AsRef::as_ref)) == hosts(spec.policy.follow.as_deref()) {
         return;
     }
     let tag = xxh3_64(format!("{} {}", rows.cluster().incarnation.id, tx.revision).as_bytes());
     extras::update(tx, name, |row| match row.outside.as_deref_mut() {
-        Some(it) if it.is_taken || leaves_out(Mutant::ApprovalNamesHosts) => {}
+        Some(external) if external.is_taken || leaves_out(Mutant::ApprovalNamesHosts) => {}
         _ if spec.policy.follow.is_none() => row.outside = None,
-        Some(it) => {
-            it.refused = it.begun.take().map(|id| (id, reason!(source_hosts_changed)));
-            it.request = None;
+        Some(external) => {
+            external.refused = external.begun.take().map(|id| (id, reason!(source_hosts_changed)));
+            external.request = None;
         }
         None => {
             row.outside =
@@ -137,11 +137,12 @@ fn new_approval_request(
     end: Option<&SourceFinalState>,
 ) -> Approval {
     let (id, name) = (tx.revision, &spec.name);
-    let hosts = spec.policy.follow.iter().flat_map(|it| &it.hosts).cloned().collect::<Vec<_>>();
+    let hosts =
+        spec.policy.follow.iter().flat_map(|follow| &follow.hosts).cloned().collect::<Vec<_>>();
     let mut terms = ApprovalTerms::new(&spec.policy.approvals, tx.proposed_at);
     let latest = WallMs(tx.proposed_at.0.saturating_add(MAX_APPROVAL_LIFETIME_MS));
     terms.expires_at = Some(terms.expires_at.map_or(latest, |at| at.min(latest)));
-    let (candidate, loss, outcome) = match end.filter(|it| !it.is_lossless()) {
+    let (candidate, loss, outcome) = match end.filter(|end| !end.is_lossless()) {
         None => {
             let any = InstanceName::parse(name.as_str()).expect("all names have the same rules");
             (any, DataLoss { ms: Some(0), bytes: Some(0) }, reason!(takeover_loses_nothing))
@@ -234,13 +235,13 @@ fn conclude_takeover(
     let by = match row.valid_request_for(Some(&end), &service.spec.policy.approvals, tx.proposed_at)
     {
         Some(asked) if asked.is_granted() || leaves_out(Mutant::TakeoverApproved) => {
-            asked.answer.as_ref().map(|it| it.by.clone())
+            asked.answer.as_ref().map(|answer| answer.by.clone())
         }
         Some(asked) => return Ok(Reply::Unchanged { revision: asked.id }),
         None => {
             let approval = new_approval_request(tx, &service.spec, Some(&end));
             update_external_primary(tx, name, |row| {
-                row.request.iter_mut().for_each(|it| it.approval = approval.clone())
+                row.request.iter_mut().for_each(|request| request.approval = approval.clone())
             });
             return Ok(Reply::Done { revision: tx.revision });
         }
@@ -272,7 +273,7 @@ pub(in crate::state) fn has_approval_request(
 ) -> bool {
     rows.external_primary(name)
         .and_then(|row| row.request.as_ref())
-        .is_some_and(|it| it.approval.id == id)
+        .is_some_and(|request| request.approval.id == id)
 }
 
 /// Records an approver's vote on the takeover's approval request. A denial also ends the takeover
@@ -289,7 +290,7 @@ pub(in crate::state) fn vote_on_takeover(
     let mut request = stored.ok_or_else(|| not_found("approval", name))?;
     let asked = &mut request.approval;
     ballot::check_request_current(asked, asked.id, rules, tx.proposed_at)?;
-    let expires_at = asked.terms.as_ref().and_then(|it| it.expires_at);
+    let expires_at = asked.terms.as_ref().and_then(|terms| terms.expires_at);
     let choice = if choice == VoteChoice::YesUnproven { VoteChoice::Yes } else { choice };
     let outcome = ballot::add_vote(tx, asked, (rules, (&request.by, "takeover")), choice, reason)?;
     let terms = asked.terms.get_or_insert_default();

@@ -72,7 +72,9 @@ impl ExternalPrimaryState {
         let shown = asked.terms.as_ref()?.least;
         let allows = end.is_none_or(|end| {
             end.is_lossless()
-                || shown.is_some_and(|it| end.holds.external_sort_key() >= it.external_sort_key())
+                || shown.is_some_and(|position| {
+                    end.holds.external_sort_key() >= position.external_sort_key()
+                })
         });
         (allows && !asked.is_denied() && asked.stale_reason(rules, now).is_none()).then_some(asked)
     }
@@ -80,6 +82,8 @@ impl ExternalPrimaryState {
     /// Discards the approval request if it shows a data loss, because that figure applied only to
     /// the source's state during one takeover attempt.
     pub(super) fn discard_lossy_request(&mut self) {
-        self.request.take_if(|it| it.approval.terms.as_ref().is_some_and(|it| it.least.is_some()));
+        self.request.take_if(|request| {
+            request.approval.terms.as_ref().is_some_and(|terms| terms.least.is_some())
+        });
     }
 }

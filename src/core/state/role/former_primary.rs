@@ -141,7 +141,7 @@ impl<'a> FailoverEvidence<'a> {
         let unused = self.fencing_evidence.and_then(|row| row.unused_epochs.as_ref());
         let in_wal = data
             .position
-            .map(|it| it.epoch)
+            .map(|position| position.epoch)
             .filter(|epoch| unused.is_none_or(|all| !all.contains(epoch)));
         Some(in_wal.into_iter().fold(data.epoch, Epoch::max))
     }

@@ -151,7 +151,8 @@ pub(in crate::state) fn record_renewal(
     if let Some(last) = replaced {
         outstanding::record_primary_active(tx, service, &last);
     }
-    if report.promises.as_ref().is_some_and(|it| it.rpo.is_some()) && !leaves_out(Mutant::LiftEnds)
+    if report.promises.as_ref().is_some_and(|promises| promises.rpo.is_some())
+        && !leaves_out(Mutant::LiftEnds)
     {
         extras::end_rpo_suspension(tx, service);
     }
@@ -211,7 +212,7 @@ fn push_watermark(marks: &mut Vec<Watermark>, mark: Watermark) {
 /// one once the list spans `WATERMARK_RETENTION` without it. The gaps therefore grow with age, and
 /// a standby that lags by minutes can still be matched to a watermark.
 fn thin_watermarks(marks: &mut Vec<Watermark>) {
-    let Some(now) = marks.last().filter(|_| marks.len() >= MAX_WATERMARKS).map(|it| it.sampled)
+    let Some(now) = marks.last().filter(|_| marks.len() >= MAX_WATERMARKS).map(|mark| mark.sampled)
     else {
         return;
     };
@@ -257,8 +258,8 @@ pub(super) fn remove_witness(
     let Some(old) = tx.tables().holders().get(service) else { return };
     let mut row = HolderRow::clone(old);
     if let Some(promises) = row.renewal.as_mut().and_then(|last| last.report.promises.as_mut()) {
-        promises.hold.iter_mut().for_each(|it| _ = it.witnesses.remove(instance));
-        promises.rpo.iter_mut().for_each(|it| _ = it.witnesses.remove(instance));
+        promises.hold.iter_mut().for_each(|failsafe| _ = failsafe.witnesses.remove(instance));
+        promises.rpo.iter_mut().for_each(|rpo| _ = rpo.witnesses.remove(instance));
         tx.set_holder(service, Some(row));
     }
 }
@@ -337,7 +338,7 @@ mod tests {
             thin_watermarks(&mut marks);
         }
         for lag_ms in (1_000..3_600_000).step_by(1_000) {
-            let held = marks.iter().rev().find(|it| it.at.end.0 <= now_ms - lag_ms).unwrap();
+            let held = marks.iter().rev().find(|mark| mark.at.end.0 <= now_ms - lag_ms).unwrap();
             assert!(now_ms - held.at.end.0 <= 3 * lag_ms, "{lag_ms} ms behind: {held:?}");
         }
     }

@@ -36,7 +36,7 @@ impl FailoverEvidence<'_> {
         }
         let extents = self.role.instances.iter().filter_map(|(name, row)| {
             Some((name, DataExtent::from_position(row.data?.position?)))
-                .filter(|it| it.1 != DataExtent::Empty)
+                .filter(|entry| entry.1 != DataExtent::Empty)
         });
         let with_data: Vec<_> = extents.collect();
         let unknown = with_data.iter().filter(|(_, extent)| *extent == DataExtent::Unknown);

@@ -165,7 +165,8 @@ pub(super) fn admit(
         receipt: None,
     }));
     let key = (name.clone(), open.operation);
-    let is_about_it = |row: &RoleOperation| row.approval.iter().any(|it| it.candidate == *instance);
+    let is_about_it =
+        |row: &RoleOperation| row.approval.iter().any(|request| request.candidate == *instance);
     if let Some(row) = tx.tables().operations().get(&key).filter(|row| is_about_it(row))
         && !leaves_out(Mutant::ApprovalBindsDisk)
     {

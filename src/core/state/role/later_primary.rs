@@ -64,7 +64,7 @@ impl<'a> FailoverEvidence<'a> {
             // A primary's data directory on a different disk stays suspect. It may be an old copy,
             // which would be preferred over standbys with newer data.
             let data = self.role.instances.get(*name).and_then(|row| row.data);
-            let is_primary = data.is_some_and(|it| it.out_of_recovery);
+            let is_primary = data.is_some_and(|data| data.out_of_recovery);
             !is_original(name) && (!would_show || is_primary) && Some(*name) != last_known
         });
         possible.map(|(name, _)| name).collect()

@@ -155,7 +155,9 @@ pub(in crate::state) fn check_spec_change(
         // The primary's region must remain allowed for primaries. Otherwise, if the primary
         // crashed, no instance that has all of its commits could be promoted.
         let region = spec.instance(holder).map(|one| &one.locality.region);
-        if let Some(region) = region.filter(|it| spec.policy.placement.region_rank(it).is_none()) {
+        if let Some(region) =
+            region.filter(|region| spec.policy.placement.region_rank(region).is_none())
+        {
             let by = reason!(primary_in_region, holder);
             return Err(in_use("region", region, by));
         }

@@ -54,7 +54,7 @@ pub(super) fn record_lease_end(
     let case = rows
         .services()
         .get(name)
-        .map(|it| FailoverEvidence::from_tables(rows, name, &it.spec, role, None));
+        .map(|service| FailoverEvidence::from_tables(rows, name, &service.spec, role, None));
     if tx.feature_level() >= EVIDENCE_LEVEL && case.is_some_and(|case| case.has_renewed_in_pause())
     {
         fencing_evidence::update_row(tx, name, |row| row.paused_fencer = Some(lease.run));

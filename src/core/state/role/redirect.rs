@@ -43,7 +43,8 @@ fn redirectable_failover<'a>(
     let asked = row.approval.as_ref()?;
     // If the policy already allows the loss, only the denial keeps this failover from proceeding
     // without an approval, so the denial must stay.
-    let is_binding = asked.is_denied() && asked.terms.as_ref().is_some_and(|it| it.goes_on_alone);
+    let is_binding =
+        asked.is_denied() && asked.terms.as_ref().is_some_and(|terms| terms.goes_on_alone);
     let is_replaced = rows.cluster().feature_level >= EVIDENCE_LEVEL
         && !open.kind.is_planned()
         && !is_binding

@@ -93,15 +93,15 @@ impl<'r> RelayTopology<'r> {
                 && (self.spec.can_be_primary(own) || !self.spec.can_be_primary(one))
         });
         near.map(|one| &one.name)
-            .filter(|it| self.can_cascade(it))
-            .filter(|it| !self.may_be_synchronous(it) || leaves_out(Mutant::MemberWithoutRelay))
+            .filter(|name| self.can_cascade(name))
+            .filter(|name| !self.may_be_synchronous(name) || leaves_out(Mutant::MemberWithoutRelay))
             .collect()
     }
 
     /// Maps each cascaded standby to the relay that it streams from.
     pub fn relay_by_standby(self) -> BTreeMap<InstanceName, InstanceName> {
         let pairs = self.chosen_relays().flat_map(|relay| {
-            self.downstream_standbys(relay).into_iter().map(move |it| (it, relay))
+            self.downstream_standbys(relay).into_iter().map(move |standby| (standby, relay))
         });
         // A changed declaration can put two relays in one region. They must not stream from each
         // other.
@@ -123,7 +123,7 @@ pub(super) fn set_relays(
     if epoch != role.epoch {
         return Err(rule_violation(RoleRule::WrongPhase, reason!(relays_of_another_epoch, epoch)));
     }
-    relays.retain(|it| service.spec.instance(it).is_some());
+    relays.retain(|relay| service.spec.instance(relay).is_some());
     let outcome = match relays.is_empty() {
         true => reason!(relays_ended),
         false => reason!(relays_chosen, relays = Vec::from_iter(&relays)),

@@ -49,8 +49,11 @@ pub(in crate::state) fn cast_vote(
     }
     let is_spent = opens && asked.only_starts_failover() && !leaves_out(Mutant::FreezeYesSpent);
     if is_spent && asked.is_required_by_policy() {
-        let region = service.spec.instance(&asked.candidate).map(|it| it.locality.region.clone());
-        extras::update(tx, name, |row| row.allowed = region.map(|it| (operation, it)));
+        let region = service
+            .spec
+            .instance(&asked.candidate)
+            .map(|instance| instance.locality.region.clone());
+        extras::update(tx, name, |row| row.allowed = region.map(|region| (operation, region)));
     }
     row.approval = Some(asked).filter(|_| !is_spent);
     let (kind, epoch) = (row.kind.clone(), role.epoch);
@@ -88,7 +91,9 @@ fn find_open_request(
         }
         let Some(asked) = &row.approval else { continue };
         let terms = asked.terms.as_deref();
-        if let Some((_, why)) = terms.and_then(|it| it.replaces.as_ref()).filter(|it| it.0 == id) {
+        if let Some((_, why)) =
+            terms.and_then(|terms| terms.replaces.as_ref()).filter(|replaced| replaced.0 == id)
+        {
             return Err(too_late_rejection(reason!(
                 approval_replaced,
                 id,
@@ -105,7 +110,7 @@ fn find_open_request(
         ) {
             return Ok((operation, RoleOperation::clone(row), asked.clone()));
         }
-        let why = match (&row.to, terms.filter(|it| !it.withdrawn.is_empty())) {
+        let why = match (&row.to, terms.filter(|terms| !terms.withdrawn.is_empty())) {
             (Some(to), _) => reason!(role_was_granted, instance = to),
             (None, Some(terms)) => terms.withdrawn.clone(),
             (None, None) => reason!(operation_was_aborted, operation),
