@@ -81,8 +81,11 @@ impl<'l> ReconcilePass<'l> {
 
     /// Returns the standbys that an automatic failover could promote now.
     pub(super) fn possible_successors(&self) -> impl Iterator<Item = &'l InstanceSpec> {
-        let others =
-            self.spec.instances.iter().filter(|it| Some(&it.name) != self.role.holder.as_ref());
+        let others = self
+            .spec
+            .instances
+            .iter()
+            .filter(|instance| Some(&instance.name) != self.role.holder.as_ref());
         others.filter(|one| self.could_take_over(one))
     }
 
@@ -93,7 +96,7 @@ impl<'l> ReconcilePass<'l> {
             self.role
                 .holder
                 .as_ref()
-                .is_some_and(|it| self.spec.policy_requires_approval(it, &one.name))
+                .is_some_and(|holder| self.spec.policy_requires_approval(holder, &one.name))
         };
         self.possible_successors().map(asks).min() == Some(true)
     }
@@ -182,7 +185,10 @@ impl<'l> ReconcilePass<'l> {
         fence: &Fence,
         since: Micros,
     ) -> Option<ReconcileAction> {
-        let is_such = matches!(&fence.kind, FenceKind::Failover { verdict, .. } if verdict == SAME_PRIMARY_VERDICT);
+        let keeps_same_primary = matches!(
+            &fence.kind,
+            FenceKind::Failover { verdict, .. } if verdict == SAME_PRIMARY_VERDICT
+        );
         let waits = || {
             ReconcileAction::Wait(
                 "waiting for the primary to stop before it restarts as primary (in a new \
@@ -190,7 +196,7 @@ impl<'l> ReconcilePass<'l> {
                     .to_owned(),
             )
         };
-        (is_such && since < SAME_PRIMARY_STOP_TIMEOUT).then(|| {
+        (keeps_same_primary && since < SAME_PRIMARY_STOP_TIMEOUT).then(|| {
             self.reinstate_old_primary(fence, REINSTATE_AFTER, false).unwrap_or_else(waits)
         })
     }
