@@ -32,17 +32,17 @@ impl FencerLease {
     /// A lease that had expired stays expired, so that restarting the fencer cannot revive it. The
     /// lease also counts as expired if the previous fencer was killed with its whole namespace, for
     /// example because it stopped responding to the agent.
-    pub fn from_stop_record(receipt: Option<&StopRecord>) -> Self {
-        let Some(receipt) = receipt else { return Self::default() };
+    pub fn from_stop_record(record: Option<&StopRecord>) -> Self {
+        let Some(record) = record else { return Self::default() };
         let fired = matches!(
-            receipt.reason,
+            record.reason,
             TerminationReason::Deadline | TerminationReason::NamespaceKilled
         );
         let mut lease = Self::default();
-        lease.view.epoch = receipt.epoch;
-        lease.view.number = receipt.number;
+        lease.view.epoch = record.epoch;
+        lease.view.number = record.number;
         lease.view.fired = fired;
-        lease.last_expired = fired.then_some((receipt.epoch, receipt.number));
+        lease.last_expired = fired.then_some((record.epoch, record.number));
         lease
     }
 
@@ -54,9 +54,9 @@ impl FencerLease {
     fn check_not_stale(&self, arm: &FencerDeadline) -> Result<(), FencerRefusal> {
         let requested = (arm.epoch, arm.number);
         let known = (self.view.epoch, self.view.number);
-        let expired = self.last_expired.is_some_and(|expired| requested <= expired);
-        if requested < known || expired {
-            return Err(FencerRefusal::Stale { epoch: known.0, number: known.1 });
+        let has_expired = self.last_expired.is_some_and(|expired| requested <= expired);
+        if requested < known || has_expired {
+            return Err(FencerRefusal::Stale { epoch: self.view.epoch, number: self.view.number });
         }
         Ok(())
     }
@@ -65,9 +65,10 @@ impl FencerLease {
         let until = match self.view.until {
             // A deadline has one value for each of two clocks. Accept both values or neither,
             // because a mix of two deadlines would be a deadline that no agent ever computed.
-            Some(have) if self.view.epoch == arm.epoch => {
-                let rises = arm.until.boottime_us >= have.boottime_us;
-                if rises && arm.until.raw_us >= have.raw_us { arm.until } else { have }
+            Some(current) if self.view.epoch == arm.epoch => {
+                let is_no_earlier = arm.until.boottime_us >= current.boottime_us
+                    && arm.until.raw_us >= current.raw_us;
+                if is_no_earlier { arm.until } else { current }
             }
             _ => arm.until,
         };
@@ -145,15 +146,18 @@ impl FencerLease {
     /// True if a deadline is set and either of the two clocks (CLOCK_BOOTTIME or
     /// CLOCK_MONOTONIC_RAW) has reached it.
     pub fn is_due(&self, now: ClockReading) -> bool {
-        self.view.until.is_some_and(|u| now.boottime_us >= u.boottime_us || now.raw_us >= u.raw_us)
+        self.view
+            .until
+            .is_some_and(|until| now.boottime_us >= until.boottime_us || now.raw_us >= until.raw_us)
     }
 
     /// Returns the microseconds until the first of the two clocks reaches the deadline, or `None`
     /// if no deadline is set.
     pub fn remaining_us(&self, now: ClockReading) -> Option<u64> {
         let until = self.view.until?;
-        let boot = until.boottime_us.saturating_sub(now.boottime_us);
-        Some(boot.min(until.raw_us.saturating_sub(now.raw_us)))
+        let boottime_left_us = until.boottime_us.saturating_sub(now.boottime_us);
+        let raw_left_us = until.raw_us.saturating_sub(now.raw_us);
+        Some(boottime_left_us.min(raw_left_us))
     }
 
     /// Records that the deadline has expired. Renewals and pauses are refused from now on, until a

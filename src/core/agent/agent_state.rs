@@ -13,7 +13,7 @@ use super::streams::StreamNames;
 use crate::id::{Epoch, Nonce, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::lineage::Lineage;
-use crate::role::{Directive, DirectiveNumber, FenceAckKind, Position};
+use crate::role::{DesiredRole, Directive, DirectiveNumber, FenceAckKind, Position};
 
 /// The contents of the agent state file, which the agent keeps on its own disk across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +121,8 @@ impl AgentState {
     /// Records that the Raft log has accepted the start with this nonce, and has assigned it the
     /// start counter `boot`.
     pub fn record_start_accepted(&mut self, nonce: Nonce, boot: u64) {
-        (self.boot, self.confirmed) = (boot, nonce);
+        self.boot = boot;
+        self.confirmed = nonce;
     }
 
     /// Returns the number of the directive that is in effect, or the default (lowest) number if
@@ -145,9 +146,20 @@ impl AgentState {
     /// valid. Otherwise the instance could act as primary while the Raft log assumes that it never
     /// learned of the new grant.
     pub fn is_lease_of_current_grant(&self, mark: Revision) -> bool {
-        let leads = |it: &&Directive| matches!(it.order, crate::role::DesiredRole::Lead { .. });
-        let lead = self.directive.as_ref().filter(leads);
-        lead.is_some_and(|it| mark >= it.epoch.revision || leaves_out(Mutant::LeaseOfGrant))
+        let Some(directive) = self.primary_directive() else { return false };
+        mark >= directive.epoch.revision || leaves_out(Mutant::LeaseOfGrant)
+    }
+
+    /// Returns the directive that is in effect, provided that it makes this instance the primary.
+    fn primary_directive(&self) -> Option<&Directive> {
+        self.directive
+            .as_ref()
+            .filter(|directive| matches!(directive.order, DesiredRole::Lead { .. }))
+    }
+
+    /// Returns the stored promise, provided that it was made for the given fence.
+    pub(super) fn promise_for(&self, fence: Revision) -> Option<&FencePromise> {
+        self.promise.as_ref().filter(|promise| promise.fence == fence)
     }
 
     /// Accepts `directive` unless it is outdated or a repetition. After the result `New`, the
@@ -168,12 +180,13 @@ impl AgentState {
         // Any desired role other than primary disables failsafe mode, until a directive makes this
         // instance the primary again.
         match &directive.order {
-            crate::role::DesiredRole::Lead { set } => {
+            DesiredRole::Lead { set } => {
                 self.latched = false;
                 // In a new epoch, only this set of synchronous standbys matters, so degraded
                 // replication in an earlier epoch is forgotten.
-                let anew = directive.epoch > current.epoch;
-                self.unprotected = set.is_degraded() || self.unprotected && !anew;
+                let is_new_epoch = directive.epoch > current.epoch;
+                let stays_unprotected = self.unprotected && !is_new_epoch;
+                self.unprotected = set.is_degraded() || stays_unprotected;
             }
             _ => self.latched = true,
         }
@@ -185,16 +198,17 @@ impl AgentState {
     /// synchronous standbys with revision `set`. If that set is the current one and is not
     /// degraded, this clears `unprotected`.
     pub fn record_sync_set_covered(&mut self, set: Revision) {
-        self.unprotected &= !self.awaits_sync_set_coverage(set);
+        if self.awaits_sync_set_coverage(set) {
+            self.unprotected = false;
+        }
     }
 
     /// True if [`Self::record_sync_set_covered`] would change the state: `unprotected` is set, and
     /// `set` is the revision of this primary's current, non-degraded set of synchronous standbys.
     pub fn awaits_sync_set_coverage(&self, set: Revision) -> bool {
-        let order = self.directive.as_ref().map(|directive| &directive.order);
-        self.unprotected
-            && matches!(order, Some(crate::role::DesiredRole::Lead { set: present })
-                if present.revision == set && !present.is_degraded())
+        let desired_role = self.directive.as_ref().map(|directive| &directive.order);
+        let Some(DesiredRole::Lead { set: current_set }) = desired_role else { return false };
+        self.unprotected && current_set.revision == set && !current_set.is_degraded()
     }
 
     /// Disables failsafe mode, because a lease renewal was refused or something else suggests that
@@ -210,11 +224,9 @@ impl AgentState {
     /// longer matters. Failsafe mode stays disabled if the current directive does not make this
     /// instance the primary.
     pub fn record_renewal_committed(&mut self) {
-        let leads = self
-            .directive
-            .as_ref()
-            .is_some_and(|it| matches!(it.order, crate::role::DesiredRole::Lead { .. }));
-        self.latched &= !leads;
+        if self.primary_directive().is_some() {
+            self.latched = false;
+        }
     }
 
     /// True if confirmations from the synchronous standbys may extend the primary's permission to
@@ -226,13 +238,13 @@ impl AgentState {
     /// Stores a fence promise, unless the stored promise for the same fence is already as strong,
     /// comparing first the proof and then the WAL position. Returns true if the state changed.
     pub fn record_promise(&mut self, promise: FencePromise) -> bool {
-        let rises = self.promise.as_ref().is_none_or(|old| {
-            old.fence != promise.fence
-                || (promise.proof, promise.position) > (old.proof, old.position)
+        let must_store = self.promise.as_ref().is_none_or(|stored| {
+            stored.fence != promise.fence
+                || (promise.proof, promise.position) > (stored.proof, stored.position)
         });
-        if rises {
+        if must_store {
             self.promise = Some(promise);
         }
-        rises
+        must_store
     }
 }

@@ -68,11 +68,11 @@ pub struct FailsafeLimitTracker {
 }
 
 impl FailsafeLimitTracker {
-    /// Creates the state for a new agent process. `arms` is the number of the last deadline that
-    /// the fencer has received. Those deadlines are not relied on, because a previous agent process
-    /// may have asked the fencer to drop them.
-    pub fn new(arms: RenewalNumber) -> Self {
-        Self { disarmed_after: arms, ..Self::default() }
+    /// Creates the state for a new agent process. `last_deadline` is the number of the last
+    /// deadline that the fencer has received. Those deadlines are not relied on, because a previous
+    /// agent process may have asked the fencer to drop them.
+    pub fn new(last_deadline: RenewalNumber) -> Self {
+        Self { disarmed_after: last_deadline, ..Self::default() }
     }
 
     /// Stores the limit from the coordinators' latest instruction.
@@ -83,7 +83,8 @@ impl FailsafeLimitTracker {
     /// Restores the limit that bound the previous agent process, and the time at which that process
     /// sent an acknowledged renewal (the failsafe state persistence rule, K10).
     pub fn restore(&mut self, promised: FailsafeLimit, renewed: Option<ClockReading>) {
-        (self.promised, self.renewal_sent_at) = (promised, renewed);
+        self.promised = promised;
+        self.renewal_sent_at = renewed;
     }
 
     /// Returns the instant from which the limit is measured, which is when the newest acknowledged
@@ -131,17 +132,20 @@ impl FailsafeLimitTracker {
     /// acknowledged.
     pub fn cap_deadline(
         &mut self,
-        right: &WritePermission,
+        permission: &WritePermission,
         until: Option<ClockReading>,
         fence_budget_ms: u64,
     ) -> Option<ClockReading> {
         let until = match self.binding_limit() {
             FailsafeLimit::Ms(ms) if !leaves_out(Mutant::CertificatesEnd) => {
-                let lasts = ClockMargins::PRODUCTION
+                let usable_limit = ClockMargins::PRODUCTION
                     .shortened_ttl(ms)
                     .saturating_sub(Micros::from_ms(fence_budget_ms));
-                let end = self.renewal_sent_at?.plus(lasts);
-                until?.earlier(right.lease.map_or(end, |lease| lease.later(end)))
+                let failsafe_end = self.renewal_sent_at?.plus(usable_limit);
+                let cap = permission
+                    .lease
+                    .map_or(failsafe_end, |lease_end| lease_end.later(failsafe_end));
+                until?.earlier(cap)
             }
             _ => until?,
         };
@@ -167,11 +171,10 @@ impl FailsafeLimitTracker {
         fencer: Option<(RenewalNumber, ClockReading)>,
         now: ClockReading,
     ) -> u64 {
-        let (FailsafeLimit::Ms(ms), Some(deadline)) = (self.instructed, self.deadline(fencer))
-        else {
-            return 0;
-        };
-        if !deadline.is_before(now.plus(ClockMargins::PRODUCTION.shortened_ttl(ms))) {
+        let FailsafeLimit::Ms(ms) = self.instructed else { return 0 };
+        let Some(deadline) = self.deadline(fencer) else { return 0 };
+        let limit_end = now.plus(ClockMargins::PRODUCTION.shortened_ttl(ms));
+        if !deadline.is_before(limit_end) {
             return 0;
         }
         self.promised = self.promised.min(self.instructed);
@@ -190,7 +193,7 @@ pub(crate) mod tests {
 
     const TTL_MS: u64 = 3_000;
 
-    /// What can happen to an agent whose certificates always return.
+    /// What can happen to an agent whose quorum confirmations always succeed.
     #[derive(Clone, Copy, Debug)]
     pub enum Event {
         Passes(u64),
@@ -216,7 +219,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// Asserts after each event that the fencer's deadline is within what the last renewal in the log says.
+    /// Asserts after each event that the fencer's deadline is within the limit that the last
+    /// committed renewal announced.
     pub fn keeps_its_word(events: &[Event]) {
         let (mut hold, mut reports) = (FailsafeLimitTracker::default(), RenewalReports::default());
         let (mut now, mut fencer, mut end) = (ClockReading::at_us(1), None, None);

@@ -80,7 +80,9 @@ impl RenewalObligations {
     /// True if an agent that keeps these obligations also keeps `other`.
     pub fn implies(&self, other: &Self) -> bool {
         let both = self.combined_with(other);
-        let witnesses = |it: &'_ Self| it.promises.hold.as_ref().map(|hold| hold.witnesses.clone());
+        let witnesses = |obligations: &Self| {
+            obligations.promises.hold.as_ref().map(|hold| hold.witnesses.clone())
+        };
         (witnesses(&both), &both.promises.rpo, both.limit)
             == (witnesses(self), &self.promises.rpo, self.limit)
     }
@@ -90,18 +92,21 @@ impl RenewalObligations {
     ///
     /// An RPO or a time limit that the record does not cover is left out. The failsafe witnesses
     /// cannot be left out, because a renewal without them promises that the primary stops when its
-    /// lease expires. If the record lacks a desired witness, the result therefore repeats `named`,
-    /// the failsafe promise of the renewals so far, or else the record's own.
-    pub fn promisable_part(&self, desired: Self, named: Option<&FailsafePromise>) -> Self {
+    /// lease expires. If the record lacks a desired witness, the result therefore repeats
+    /// `reported`, the failsafe promise of the renewals so far, or else the record's own.
+    pub fn promisable_part(&self, desired: Self, reported: Option<&FailsafePromise>) -> Self {
         let WitnessPromises { hold, rpo } = desired.promises;
         let hold = match (&self.promises.hold, hold) {
             (None, hold) => hold,
-            (Some(own), Some(hold)) if hold.witnesses.is_subset(&own.witnesses) => Some(hold),
-            (Some(own), _) => Some(named.unwrap_or(own).clone()),
+            (Some(recorded), Some(hold)) if hold.witnesses.is_subset(&recorded.witnesses) => {
+                Some(hold)
+            }
+            (Some(recorded), _) => Some(reported.unwrap_or(recorded).clone()),
         };
-        let rpo = rpo.zip(self.promises.rpo.as_ref()).and_then(|(rpo, own)| {
-            let witnesses = &rpo.witnesses & &own.witnesses;
-            (own.ms <= rpo.ms && !witnesses.is_empty()).then_some(RpoPromise { witnesses, ..rpo })
+        let rpo = rpo.zip(self.promises.rpo.as_ref()).and_then(|(rpo, recorded)| {
+            let witnesses = &rpo.witnesses & &recorded.witnesses;
+            let is_covered = recorded.ms <= rpo.ms && !witnesses.is_empty();
+            is_covered.then_some(RpoPromise { witnesses, ..rpo })
         });
         let limit = if self.limit <= desired.limit { desired.limit } else { FailsafeLimit::None };
         Self { promises: WitnessPromises { hold, rpo }, limit }

@@ -1,10 +1,11 @@
 //! The agent's knowledge of its own database, kept between polls: what the agent last observed and
 //! when, and what its own steps have changed since. From this knowledge the module builds the input
-//! of [`super::next`], which chooses the next step, and the report for the coordinators.
+//! of [`super::next_step`], which chooses the next step, and the report for the coordinators.
 //!
 //! The module never reads a clock. The caller passes in the time, and an old poll result does not
-//! count as evidence that the server still answers. The effects of steps are in [`super::deeds`],
-//! and the handling of a lowered `synchronous_commit` is in [`super::lowered`].
+//! count as evidence that the server still answers. The effects of steps are in
+//! [`super::step_effects`], and the handling of a lowered `synchronous_commit` is in
+//! [`super::lowered_commits`].
 
 use std::collections::BTreeMap;
 
@@ -247,8 +248,8 @@ pub struct LocalInstanceState {
 }
 
 impl LocalInstanceState {
-    /// Creates the state for the instance `me`, before anything is known about its data directory
-    /// or its server.
+    /// Creates the state for an instance, before anything is known about its data directory or its
+    /// server.
     pub fn new(instance_name: InstanceName) -> Self {
         Self {
             instance_name,
@@ -318,7 +319,8 @@ impl LocalInstanceState {
         self.data = match found {
             DataDirContents::Empty => DataDirState::Empty,
             DataDirContents::Cluster { system_id, generation, is_standby } => {
-                (self.system_id, self.data_generation) = (system_id, generation);
+                self.system_id = system_id;
+                self.data_generation = generation;
                 DataDirState::Present(match is_standby {
                     true => StartupRole::Standby(Some(self.instance_name.clone())),
                     false => StartupRole::Primary,
@@ -339,8 +341,10 @@ impl LocalInstanceState {
             // count as a stall.
             self.login_probe = LoginProbeResult::Unknown;
         }
-        let flushed_more = |(last, _): &(ServerSnapshot, _)| last.position.end < seen.position.end;
-        if !seen.in_recovery && self.last_poll.as_ref().is_some_and(flushed_more) {
+        if !seen.in_recovery
+            && let Some((previous, _)) = &self.last_poll
+            && previous.position.end < seen.position.end
+        {
             self.conditions.record_wal_flush(self.poll_started_at);
         }
         self.poll_started_at = asked;
@@ -350,9 +354,10 @@ impl LocalInstanceState {
             // step had ended. So the data directory would now start as a primary.
             self.data = DataDirState::Present(StartupRole::Primary);
         }
-        let wants = matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))));
-        let streams = seen.receiver.as_ref().is_some_and(|it| it.is_streaming);
-        if seen.in_recovery && wants && !streams {
+        let has_upstream =
+            matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))));
+        let is_streaming = seen.receiver.as_ref().is_some_and(|receiver| receiver.is_streaming);
+        if seen.in_recovery && has_upstream && !is_streaming {
             self.note_replay(&seen);
             let since = *self.not_streaming_since.get_or_insert(now);
             if now.since(since) >= COMPARE_AGAIN_AFTER {
@@ -361,13 +366,15 @@ impl LocalInstanceState {
                 self.diverged = None;
             }
         } else {
-            (self.not_streaming_since, self.upstream_checks) = (None, UpstreamProbes::default());
+            self.not_streaming_since = None;
+            self.upstream_checks = UpstreamProbes::default();
         }
-        self.rejecting_clients_since = match !seen.in_recovery && !self.accepts_clients {
-            true => self.rejecting_clients_since.or(Some(now)),
-            false => None,
-        };
-        if let Some(receiver) = seen.receiver.as_ref().filter(|it| it.upstream_end_lsn > Lsn(0)) {
+        let is_rejecting_primary = !seen.in_recovery && !self.accepts_clients;
+        self.rejecting_clients_since =
+            if is_rejecting_primary { self.rejecting_clients_since.or(Some(now)) } else { None };
+        if let Some(receiver) = &seen.receiver
+            && receiver.upstream_end_lsn > Lsn(0)
+        {
             self.upstream_wal_end = receiver.upstream_end_lsn;
         }
         self.last_poll = Some((seen, now));
@@ -391,21 +398,22 @@ impl LocalInstanceState {
     /// may predate the agent's own last change.
     pub fn detect_sync_tampering(&mut self, now: ClockReading) -> bool {
         let has_names = self.sync_set_in_effect.is_some() || self.are_commits_blocked;
-        if !has_names
-            || self.run_state() != ServerRunState::Primary
-            || self.has_expected_sync_names() && !self.is_commit_lowered_globally()
-        {
+        let is_checked = has_names && self.run_state() == ServerRunState::Primary;
+        let has_mismatch =
+            is_checked && (!self.has_expected_sync_names() || self.is_commit_lowered_globally());
+        if !has_mismatch {
             self.sync_mismatch_since = None;
             return false;
         }
         let since = *self.sync_mismatch_since.get_or_insert(now);
-        let are_strange = now.since(since) >= SYNC_MISMATCH_REPAIRED_AFTER;
-        if are_strange {
-            (self.loaded_sync_set, self.sync_set_in_effect, self.sync_mismatch_since) =
-                (None, None, None);
+        let has_persisted = now.since(since) >= SYNC_MISMATCH_REPAIRED_AFTER;
+        if has_persisted {
+            self.loaded_sync_set = None;
+            self.sync_set_in_effect = None;
+            self.sync_mismatch_since = None;
             self.are_commits_blocked = false;
         }
-        are_strange
+        has_persisted
     }
 
     /// Returns the value of `synchronous_standby_names` from the last poll, or an empty string if
@@ -436,26 +444,29 @@ impl LocalInstanceState {
             return false;
         };
         let receiver = self.last_poll.as_ref().and_then(|(seen, _)| seen.receiver.as_ref());
-        let receiver = receiver.filter(|receiver| receiver.is_streaming);
-        receiver.is_some_and(|it| from_log.instances_by_address.get(&it.address) == Some(upstream))
+        receiver.is_some_and(|receiver| {
+            receiver.is_streaming
+                && from_log.instances_by_address.get(&receiver.address) == Some(upstream)
+        })
     }
 
     /// Records that a test login succeeded, and took `took_ms` milliseconds.
     pub fn record_login_success(&mut self, took_ms: u64) {
-        (self.logins_failing_since, self.is_postmaster_active) = (None, false);
+        self.logins_failing_since = None;
+        self.is_postmaster_active = false;
         self.login_probe = LoginProbeResult::Answered(took_ms);
     }
 
-    /// Records that a test login, started at `begun`, failed with the error `why`. `works` is true
-    /// if the postmaster showed any activity in the meantime.
+    /// Records that a test login, started at `begun`, failed for `reason`. `is_postmaster_active`
+    /// is true if the postmaster showed any activity in the meantime.
     pub fn record_login_failure(
         &mut self,
         reason: String,
-        works: bool,
+        is_postmaster_active: bool,
         begun: ClockReading,
         now: ClockReading,
     ) {
-        self.is_postmaster_active = works;
+        self.is_postmaster_active = is_postmaster_active;
         let since = *self.logins_failing_since.get_or_insert(begun);
         self.login_probe = LoginProbeResult::Failed { since_ms: now.since(since).as_ms(), reason };
     }
@@ -476,23 +487,24 @@ impl LocalInstanceState {
         from_log: Option<Revision>,
         now: ClockReading,
     ) -> bool {
-        let wants = from_log.filter(|_| self.is_serving_primary());
-        let changes = self.announced_switchover.map(|(operation, _)| operation) != wants;
-        if changes {
-            self.announced_switchover = wants.map(|operation| (operation, now));
+        let announced = from_log.filter(|_| self.is_serving_primary());
+        let has_changed = self.announced_switchover.map(|(operation, _)| operation) != announced;
+        if has_changed {
+            self.announced_switchover = announced.map(|operation| (operation, now));
             self.prepared_switchover = None;
         }
-        changes
+        has_changed
     }
 
     /// Records that the checkpoint for the switchover `operation` has completed. Returns false, and
     /// records nothing, if that switchover is no longer announced.
     pub fn record_checkpoint(&mut self, operation: Revision, now: ClockReading) -> bool {
-        let counts = self.announced_switchover.is_some_and(|(announced, _)| announced == operation);
-        if counts {
+        let is_still_announced =
+            self.announced_switchover.is_some_and(|(announced, _)| announced == operation);
+        if is_still_announced {
             self.prepared_switchover = Some((operation, now));
         }
-        counts
+        is_still_announced
     }
 
     /// Returns the result of the last poll, or `None` if there is none or it is too old to describe
@@ -552,14 +564,18 @@ impl LocalInstanceState {
     /// sampled. The coordinators use these samples to bound the data loss of a failover. Returns
     /// `None` if the server is not a running primary, or its position is unknown.
     pub fn watermark(&self) -> Option<Watermark> {
-        let primary = self.data == DataDirState::Present(StartupRole::Primary) && self.running;
-        let seen = self.last_poll.as_ref().filter(|(seen, _)| primary && !seen.in_recovery);
-        let sampled = HolderInstant(self.poll_started_at.boottime_us);
+        let is_running_primary =
+            self.data == DataDirState::Present(StartupRole::Primary) && self.running;
+        let (seen, _) = self.last_poll.as_ref()?;
+        if !is_running_primary || seen.in_recovery {
+            return None;
+        }
         // Do not report a position whose replication history is unknown. A standby with any other
         // unknown history would wrongly appear to have reached that position.
-        let is_known =
-            |at: &Position| self.engine == EngineKind::Postgres || at.epoch != Epoch::NONE;
-        seen.map(|(seen, _)| seen.position).filter(is_known).map(|at| Watermark { at, sampled })
+        let is_history_known =
+            self.engine == EngineKind::Postgres || seen.position.epoch != Epoch::NONE;
+        let sampled = HolderInstant(self.poll_started_at.boottime_us);
+        is_history_known.then_some(Watermark { at: seen.position, sampled })
     }
 
     /// Returns the description of the local data that the agent presents to the coordinators when
@@ -669,11 +685,12 @@ impl LocalInstanceState {
     ) -> Observation {
         let run = self.run_state();
         let seen = self.last_poll.as_ref().map(|(seen, _)| seen);
-        let replay_lag_bytes = seen.filter(|it| it.in_recovery).map_or(0, |it| it.replay_lag_bytes);
-        let receiver = |it: &WalReceiverSnapshot| WalReceiverStatus {
-            upstream: from_log.instances_by_address.get(&it.address).cloned(),
-            is_streaming: it.is_streaming,
-            silent_ms: it.silent_ms,
+        let replay_lag_bytes =
+            seen.filter(|seen| seen.in_recovery).map_or(0, |seen| seen.replay_lag_bytes);
+        let receiver_status = |receiver: &WalReceiverSnapshot| WalReceiverStatus {
+            upstream: from_log.instances_by_address.get(&receiver.address).cloned(),
+            is_streaming: receiver.is_streaming,
+            silent_ms: receiver.silent_ms,
         };
         Observation {
             // Report a crashed primary as down at once, so that a failover can begin. Only a fence
@@ -688,7 +705,7 @@ impl LocalInstanceState {
             position: self.position(),
             replay_lag_bytes,
             unreceived_bytes: self.lag_bytes().saturating_sub(replay_lag_bytes),
-            receiver: seen.and_then(|seen| seen.receiver.as_ref()).map(receiver),
+            receiver: seen.and_then(|seen| seen.receiver.as_ref()).map(receiver_status),
             senders: seen.map(|seen| seen.senders.clone()).unwrap_or_default(),
             probe: match (&self.login_probe, self.logins_failing_since) {
                 (LoginProbeResult::Failed { reason, .. }, Some(since)) => {

@@ -62,9 +62,12 @@ pub struct WritePermission {
 /// in which commits waited for no standby, such a session could commit after a new primary has
 /// started, which violates the single writer rule (S1). In those cases the fencer keeps its
 /// deadline.
-pub fn may_run_locked_out(terms: &PrimaryTerms, may_hold: bool) -> bool {
-    terms.holds && terms.mode == ReplicationMode::Quorum && may_hold
-        || leaves_out(Mutant::ShutKeepsDeadline)
+///
+/// `is_failsafe_unlimited` is true if the agent's state allows failsafe mode, and neither a time
+/// limit nor a hard RPO applies.
+pub fn may_run_locked_out(terms: &PrimaryTerms, is_failsafe_unlimited: bool) -> bool {
+    let is_safe = terms.holds && terms.mode == ReplicationMode::Quorum && is_failsafe_unlimited;
+    is_safe || leaves_out(Mutant::ShutKeepsDeadline)
 }
 
 /// For how long an agent may advertise its instance as the primary. See the route freshness rule
@@ -90,12 +93,12 @@ impl PrimaryValidity {
     /// ends at `until`.
     ///
     /// A permission that leaves too little time to disconnect the clients counts as expired.
-    /// `is_free` is true if the fencer has no deadline and the primary may serve under the
+    /// `is_pause_exempt` is true if the fencer has no deadline and the primary may serve under the
     /// maintenance pause rule (E5).
-    pub fn decide(until: Option<ClockReading>, is_free: bool, now: ClockReading) -> Self {
+    pub fn decide(until: Option<ClockReading>, is_pause_exempt: bool, now: ClockReading) -> Self {
         match until {
             Some(until) if now.plus(CLIENT_LOCKOUT_LEAD).is_before(until) => Self::Until(until),
-            _ if is_free => Self::Paused,
+            _ if is_pause_exempt => Self::Paused,
             _ => Self::Never,
         }
     }
@@ -127,10 +130,10 @@ impl WritePermission {
         if latched {
             return;
         }
-        let rises = self
-            .quorum_confirmation
-            .is_none_or(|(at, _)| sent.boottime_us >= at.boottime_us && sent.raw_us >= at.raw_us);
-        if rises {
+        let is_newest = self.quorum_confirmation.is_none_or(|(previous, _)| {
+            sent.boottime_us >= previous.boottime_us && sent.raw_us >= previous.raw_us
+        });
+        if is_newest {
             self.quorum_confirmation = Some((sent, set));
         }
     }
@@ -149,14 +152,15 @@ impl WritePermission {
         fence_budget_ms: u64,
         now: ClockReading,
     ) -> Option<ClockReading> {
-        let holds = terms.allows_quorum_confirmation() && !unprotected;
-        let certificate = self.quorum_confirmation.filter(|(_, of)| holds && Some(*of) == set).map(
-            |(sent, _)| {
-                let lasts = ClockMargins::PRODUCTION.shortened_ttl(terms.ttl_ms);
-                sent.plus(lasts.saturating_sub(Micros::from_ms(fence_budget_ms)))
-            },
-        );
-        let ends = [self.lease, certificate, self.witnessed_until].into_iter().flatten();
+        let confirmations_count = terms.allows_quorum_confirmation() && !unprotected;
+        let confirmed_until = match self.quorum_confirmation {
+            Some((sent, confirming_set)) if confirmations_count && Some(confirming_set) == set => {
+                let ttl = ClockMargins::PRODUCTION.shortened_ttl(terms.ttl_ms);
+                Some(sent.plus(ttl.saturating_sub(Micros::from_ms(fence_budget_ms))))
+            }
+            _ => None,
+        };
+        let ends = [self.lease, confirmed_until, self.witnessed_until].into_iter().flatten();
         ends.filter(|until| now.is_before(*until)).reduce(ClockReading::later)
     }
 }

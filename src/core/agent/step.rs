@@ -198,7 +198,7 @@ fn step_to_become_primary(
     epoch: Epoch,
     set: &SyncSet,
 ) -> AgentStep {
-    let leads = agent_state.led == epoch;
+    let is_epoch_recorded = agent_state.led == epoch;
     match (&instance.data, instance.run) {
         (DataDirState::Empty, _) => AgentStep::Stuck("cannot become primary: there is no database"),
         (DataDirState::Broken, _) => {
@@ -207,7 +207,7 @@ fn step_to_become_primary(
         (_, ServerRunState::Starting | ServerRunState::Stopping | ServerRunState::Rebuilding) => {
             AgentStep::Rest
         }
-        (_, ServerRunState::Primary) if !leads => match instance.holds_lease {
+        (_, ServerRunState::Primary) if !is_epoch_recorded => match instance.holds_lease {
             true => AgentStep::NoteLead(epoch),
             false => AgentStep::Kill,
         },
@@ -233,7 +233,7 @@ fn step_to_become_primary(
         _ if !instance.holds_lease => {
             AgentStep::Stuck("the coordinators have not confirmed the lease yet")
         }
-        _ if !leads => AgentStep::NoteLead(epoch),
+        _ if !is_epoch_recorded => AgentStep::NoteLead(epoch),
         (DataDirState::Present(StartupRole::Primary), ServerRunState::Down)
             if needs_sync_names(instance, set) =>
         {
@@ -278,16 +278,15 @@ fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &Syn
     if !instance.is_responsive {
         // The server does not answer, but a requested restart still goes ahead, because it may fix
         // the problem.
-        return if instance.is_restart_requested && instance.holds_lease {
-            AgentStep::RestartPrimary
-        } else {
-            AgentStep::Rest
-        };
+        return step_for_requested_restart(instance);
     }
-    let is_exposed = instance.has_admitted_clients && instance.written_epoch >= epoch;
-    let must_block = instance.rpo_lag == RpoLag::Over
-        || instance.rpo_lag == RpoLag::Near && instance.configured_sync_set.is_none();
-    if is_exposed && !instance.are_commits_blocked && must_block {
+    let may_have_client_commits = instance.has_admitted_clients && instance.written_epoch >= epoch;
+    let must_block = match instance.rpo_lag {
+        RpoLag::Over => true,
+        RpoLag::Near => instance.configured_sync_set.is_none(),
+        RpoLag::Within => false,
+    };
+    if may_have_client_commits && !instance.are_commits_blocked && must_block {
         return AgentStep::Block;
     }
     // Create the slots first. A standby cannot stream without its slot, and then no commit would be
@@ -295,13 +294,15 @@ fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &Syn
     if !instance.has_slots {
         return AgentStep::EnsureSlots;
     }
-    if let Some(step) = step_to_confirm_sync_set(instance, epoch, set, is_exposed) {
+    if let Some(step) = step_to_confirm_sync_set(instance, epoch, set, may_have_client_commits) {
         return step;
     }
     // Set the partitions' write gates before admitting clients, as the write gate initialization
     // rule (P3) requires. The gates on disk may still allow writes to a partition that the other
     // site of the active-active pair now owns.
-    if !instance.accepts_clients && instance.write_gates_epoch.is_some_and(|gated| gated < epoch) {
+    let are_gates_outdated =
+        instance.write_gates_epoch.is_some_and(|gates_epoch| gates_epoch < epoch);
+    if !instance.accepts_clients && are_gates_outdated {
         return AgentStep::SetGates(epoch);
     }
     // The epoch is in the WAL and the synchronous standbys have acknowledged a commit, so clients
@@ -323,6 +324,12 @@ fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &Syn
     if is_in_force && instance.covered_sync_set != Some(set.revision) && !set.is_degraded() {
         return AgentStep::ReportCovered(set.revision);
     }
+    step_for_requested_restart(instance)
+}
+
+/// Returns the step that restarts the primary if an operator has requested that and the primary
+/// holds its lease, and `Rest` otherwise.
+fn step_for_requested_restart(instance: &InstanceSnapshot) -> AgentStep {
     if instance.is_restart_requested && instance.holds_lease {
         AgentStep::RestartPrimary
     } else {
@@ -339,26 +346,31 @@ fn step_to_confirm_sync_set(
     instance: &InstanceSnapshot,
     epoch: Epoch,
     set: &SyncSet,
-    is_exposed: bool,
+    may_have_client_commits: bool,
 ) -> Option<AgentStep> {
-    if instance.are_commits_blocked
+    let is_epoch_missing = instance.written_epoch < epoch;
+    let must_stay_blocked = instance.are_commits_blocked
         && instance.rpo_lag != RpoLag::Within
-        && !leaves_out(Mutant::BlockLasts)
-    {
-        (instance.written_epoch < epoch)
-            .then_some(AgentStep::Stuck("commits are waiting for a standby in another region"))
-    } else if needs_sync_names(instance, set) && is_exposed && instance.halt == HaltLevel::Unknown {
+        && !leaves_out(Mutant::BlockLasts);
+    if must_stay_blocked {
+        return is_epoch_missing
+            .then_some(AgentStep::Stuck("commits are waiting for a standby in another region"));
+    }
+    if needs_sync_names(instance, set) {
         // An earlier agent process may have blocked commits for the hard RPO. Leave the setting
         // alone until a coordinator has sent the policy.
-        Some(AgentStep::Rest)
-    } else if needs_sync_names(instance, set) {
-        Some(AgentStep::SetNames(set.clone()))
-    } else if instance.written_epoch < epoch {
-        Some(AgentStep::WriteEpoch(epoch))
-    } else {
-        (instance.effective_sync_set != Some(set.revision))
-            .then_some(AgentStep::ConfirmSet(set.revision))
+        if may_have_client_commits && instance.halt == HaltLevel::Unknown {
+            return Some(AgentStep::Rest);
+        }
+        return Some(AgentStep::SetNames(set.clone()));
     }
+    if is_epoch_missing {
+        return Some(AgentStep::WriteEpoch(epoch));
+    }
+    if instance.effective_sync_set != Some(set.revision) {
+        return Some(AgentStep::ConfirmSet(set.revision));
+    }
+    None
 }
 
 /// Returns the next step for an instance that should be a standby of `upstream`.
@@ -403,84 +415,96 @@ fn step_for_standby(
             Some(false) => AgentStep::StartStandby(Some(upstream.clone())),
         },
         (DataDirState::Present(_), ServerRunState::Standby) => {
-            if instance.diverged == Some(true) {
-                return AgentStep::Kill;
-            }
-            // A requested restart comes first, because it may fix whatever makes the steps below
-            // fail.
-            if instance.is_restart_requested && !instance.is_likely_next_primary {
-                return AgentStep::Restart(upstream.clone());
-            }
-            if !instance.is_responsive {
-                return AgentStep::Rest;
-            }
-            if instance.is_replication_cut {
-                return match instance.upstream() {
-                    Some(None) => AgentStep::Stuck("a drill has interrupted replication"),
-                    _ => AgentStep::Detach,
-                };
-            }
-            let set = instance.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
-            // Switching to the upstream needs a divergence check, which waits for the upstream to
-            // answer. Let clients log in first, so that they can move on to the next host
-            // meanwhile.
-            let keeps_out =
-                instance.is_streamless && !instance.accepts_clients && !instance.allows_login_only;
-            if !(set || instance.relay.stays_on_relay() && instance.accepts_clients) {
-                return if keeps_out {
-                    AgentStep::Greet
-                } else {
-                    AgentStep::Follow(upstream.clone())
-                };
-            }
-            if !instance.has_slots {
-                return AgentStep::EnsureSlots;
-            }
-            // The standby may be failing to stream because its timeline has diverged. That can be
-            // checked only while the server is stopped.
-            if instance.is_stuck_without_stream && instance.diverged.is_none() {
-                return AgentStep::Kill;
-            }
-            let idle = match instance.is_upstream_probe_due && instance.diverged.is_none() {
-                true => AgentStep::AskUpstream(upstream.clone()),
-                false => AgentStep::Rest,
-            };
-            // This standby is the likely next primary of a switchover. Disconnect its readers now,
-            // while the old primary is still shutting down, to save time at the promotion.
-            if instance.is_likely_next_primary {
-                return if instance.has_locked_out_clients {
-                    AgentStep::Rest
-                } else {
-                    AgentStep::ShutReaders
-                };
-            }
-            // The standby has paused replay until it restarts with higher settings. It still
-            // acknowledges commits, but its data grows stale and it could not be promoted in this
-            // state.
-            if instance.has_too_low_settings {
-                return AgentStep::Restart(upstream.clone());
-            }
-            // Switch to a relay only after streaming from the primary, because only that gives this
-            // standby's slot on the primary an LSN.
-            let may_relay = instance.accepts_clients
-                && (instance.is_streaming || instance.relay.stays_on_relay());
-            if let Some(relay) = instance.relay.desired.as_ref().filter(|_| may_relay)
-                && instance.relay.in_use.as_ref() != Some(relay)
-            {
-                return AgentStep::Relay(relay.clone());
-            }
-            // Admit readers only once the standby streams from the promoted primary. Before that,
-            // it may contain WAL that is not part of the new primary's history. Once admitted,
-            // readers stay until the standby is about to be promoted, even while it has no
-            // upstream.
-            let reads = instance.is_streaming && instance.promoted_epoch >= epoch;
-            match instance.accepts_clients {
-                true if instance.needs_access_rewrite => AgentStep::Open,
-                false if reads => AgentStep::Open,
-                false if keeps_out => AgentStep::Greet,
-                _ => idle,
-            }
+            step_for_running_standby(instance, epoch, upstream)
         }
+    }
+}
+
+/// Returns the next step for a running standby that has a database and should stream from
+/// `upstream`.
+fn step_for_running_standby(
+    instance: &InstanceSnapshot,
+    epoch: Epoch,
+    upstream: &InstanceName,
+) -> AgentStep {
+    if instance.diverged == Some(true) {
+        return AgentStep::Kill;
+    }
+    // A requested restart comes first, because it may fix whatever makes the steps below
+    // fail.
+    if instance.is_restart_requested && !instance.is_likely_next_primary {
+        return AgentStep::Restart(upstream.clone());
+    }
+    if !instance.is_responsive {
+        return AgentStep::Rest;
+    }
+    if instance.is_replication_cut {
+        return match instance.upstream() {
+            Some(None) => AgentStep::Stuck("a drill has interrupted replication"),
+            _ => AgentStep::Detach,
+        };
+    }
+    let is_upstream_configured =
+        instance.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
+    let keeps_relay = instance.relay.stays_on_relay() && instance.accepts_clients;
+    // Switching to the upstream needs a divergence check, which waits for the upstream to
+    // answer. Let clients log in first, so that they can move on to the next host
+    // meanwhile.
+    let must_allow_login =
+        instance.is_streamless && !instance.accepts_clients && !instance.allows_login_only;
+    if !is_upstream_configured && !keeps_relay {
+        return if must_allow_login {
+            AgentStep::Greet
+        } else {
+            AgentStep::Follow(upstream.clone())
+        };
+    }
+    if !instance.has_slots {
+        return AgentStep::EnsureSlots;
+    }
+    // The standby may be failing to stream because its timeline has diverged. That can be
+    // checked only while the server is stopped.
+    if instance.is_stuck_without_stream && instance.diverged.is_none() {
+        return AgentStep::Kill;
+    }
+    // This standby is the likely next primary of a switchover. Disconnect its readers now,
+    // while the old primary is still shutting down, to save time at the promotion.
+    if instance.is_likely_next_primary {
+        return if instance.has_locked_out_clients {
+            AgentStep::Rest
+        } else {
+            AgentStep::ShutReaders
+        };
+    }
+    // The standby has paused replay until it restarts with higher settings. It still
+    // acknowledges commits, but its data grows stale and it could not be promoted in this
+    // state.
+    if instance.has_too_low_settings {
+        return AgentStep::Restart(upstream.clone());
+    }
+    // Switch to a relay only after streaming from the primary, because only that gives this
+    // standby's slot on the primary an LSN.
+    let may_relay =
+        instance.accepts_clients && (instance.is_streaming || instance.relay.stays_on_relay());
+    if may_relay
+        && let Some(relay) = &instance.relay.desired
+        && instance.relay.in_use.as_ref() != Some(relay)
+    {
+        return AgentStep::Relay(relay.clone());
+    }
+    // Admit readers only once the standby streams from the promoted primary. Before that,
+    // it may contain WAL that is not part of the new primary's history. Once admitted,
+    // readers stay until the standby is about to be promoted, even while it has no
+    // upstream.
+    let may_admit_readers = instance.is_streaming && instance.promoted_epoch >= epoch;
+    match instance.accepts_clients {
+        true if instance.needs_access_rewrite => AgentStep::Open,
+        false if may_admit_readers => AgentStep::Open,
+        false if must_allow_login => AgentStep::Greet,
+        _ if instance.is_upstream_probe_due && instance.diverged.is_none() => {
+            AgentStep::AskUpstream(upstream.clone())
+        }
+        _ => AgentStep::Rest,
     }
 }
 
@@ -539,18 +563,11 @@ fn step_to_detach(
     instance: &InstanceSnapshot,
     fence: Revision,
 ) -> AgentStep {
-    let stored_promise = agent_state.promise.as_ref().filter(|promise| promise.fence == fence);
+    let stored_promise = agent_state.promise_for(fence);
     if instance.run == ServerRunState::Primary {
         return AgentStep::Kill;
     }
-    let detached = !instance.has_receiver
-        && match &instance.data {
-            DataDirState::Present(on_disk) => *on_disk == StartupRole::Standby(None),
-            // Without a usable database, the instance cannot acknowledge commits once no process is
-            // running.
-            DataDirState::Empty | DataDirState::Broken => !instance.is_running(),
-        };
-    if !detached {
+    if !is_detached(instance) {
         return match instance.run {
             ServerRunState::Down => AgentStep::CloseOnDisk,
             ServerRunState::Standby if instance.is_responsive => AgentStep::Detach,
@@ -566,22 +583,21 @@ fn step_to_detach(
         None => {
             // If the standby has already replayed all of its WAL, a single fence acknowledgement
             // reports both the detach and the final LSN.
-            let is_recruit = instance.run == ServerRunState::Standby
+            let is_replay_complete = instance.run == ServerRunState::Standby
                 && instance.is_responsive
                 && instance.has_replayed_all;
-            let (proof, position) = match instance.position.filter(|_| is_recruit) {
-                Some(end) => (FenceAckKind::Recruited, Some(end)),
-                None => (FenceAckKind::Detached, None),
-            };
-            AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
+            if is_replay_complete && instance.position.is_some() {
+                standby_promise(fence, FenceAckKind::Recruited, instance.position)
+            } else {
+                standby_promise(fence, FenceAckKind::Detached, None)
+            }
         }
         Some(promise) if promise.proof == FenceAckKind::Detached => match instance.run {
             ServerRunState::Down if matches!(instance.data, DataDirState::Present(_)) => {
                 AgentStep::StartStandby(None)
             }
             ServerRunState::Standby if instance.is_responsive && instance.has_replayed_all => {
-                let (proof, position) = (FenceAckKind::Recruited, instance.position);
-                AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
+                standby_promise(fence, FenceAckKind::Recruited, instance.position)
             }
             ServerRunState::Standby if instance.is_responsive => AgentStep::Replay,
             _ => resend_ack_if_missing(instance, promise, AgentStep::Rest),
@@ -604,6 +620,25 @@ fn step_to_detach(
     }
 }
 
+/// Returns true if the instance cannot acknowledge commits for the old primary, now or after a
+/// restart: it has no walreceiver, and its data directory has no upstream to reconnect to.
+fn is_detached(instance: &InstanceSnapshot) -> bool {
+    if instance.has_receiver {
+        return false;
+    }
+    match &instance.data {
+        DataDirState::Present(on_disk) => *on_disk == StartupRole::Standby(None),
+        // Without a usable database, the instance cannot acknowledge commits once no process is
+        // running.
+        DataDirState::Empty | DataDirState::Broken => !instance.is_running(),
+    }
+}
+
+/// Returns the step that stores and sends a detached standby's fence acknowledgement.
+fn standby_promise(fence: Revision, proof: FenceAckKind, position: Option<Position>) -> AgentStep {
+    AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
+}
+
 /// Returns the next step for a detached standby that must fetch missing WAL from the standby
 /// `from`, which is further ahead.
 ///
@@ -616,28 +651,28 @@ fn step_to_fetch_wal(
     from: &InstanceName,
     upto: &Position,
 ) -> AgentStep {
-    let Some(promise) = agent_state.promise.as_ref().filter(|promise| promise.fence == fence)
-    else {
+    let Some(promise) = agent_state.promise_for(fence) else {
         return AgentStep::Stuck(
             "cannot fetch WAL: this standby has not detached from the old primary for this \
              failover",
         );
     };
-    if promise.position.is_some_and(|own| own.covers(upto)) {
+    if promise.position.is_some_and(|promised| promised.covers(upto)) {
         return resend_ack_if_missing(instance, promise, AgentStep::Rest);
     }
-    let is_here = instance.received.is_some_and(|at| at.covers(upto));
+    let has_received_all = instance.received.is_some_and(|received| received.covers(upto));
     match (instance.run, instance.upstream()) {
         (ServerRunState::Standby, _) if !instance.is_responsive => AgentStep::Rest,
-        (ServerRunState::Standby, Some(Some(at))) if at == from && is_here => AgentStep::Detach,
-        (ServerRunState::Standby, Some(Some(at))) if at == from => AgentStep::Rest,
+        (ServerRunState::Standby, Some(Some(source))) if source == from && has_received_all => {
+            AgentStep::Detach
+        }
+        (ServerRunState::Standby, Some(Some(source))) if source == from => AgentStep::Rest,
         (ServerRunState::Standby, Some(None))
             if instance.has_replayed_all && instance.position > promise.position =>
         {
-            let (proof, position) = (FenceAckKind::Recruited, instance.position);
-            AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
+            standby_promise(fence, FenceAckKind::Recruited, instance.position)
         }
-        (ServerRunState::Standby, Some(None)) if is_here && !instance.has_replayed_all => {
+        (ServerRunState::Standby, Some(None)) if has_received_all && !instance.has_replayed_all => {
             AgentStep::Replay
         }
         (ServerRunState::Standby, _) if instance.diverged == Some(true) => AgentStep::Stuck(
@@ -655,7 +690,7 @@ fn step_to_fetch_wal(
 }
 
 /// Returns the next step for an old primary that must stop for a failover or switchover. If
-/// `in_order` is true, it is shut down cleanly where possible.
+/// `is_switchover` is true, it is shut down cleanly where possible.
 ///
 /// The fence acknowledgement is sent only after no process is left and the data directory is marked
 /// as a standby, so that the instance cannot come back as a primary.
@@ -663,22 +698,22 @@ fn step_to_stop_primary(
     agent_state: &AgentState,
     instance: &InstanceSnapshot,
     fence: Revision,
-    in_order: bool,
+    is_switchover: bool,
 ) -> AgentStep {
-    let stored_promise = agent_state.promise.as_ref().filter(|promise| promise.fence == fence);
+    let stored_promise = agent_state.promise_for(fence);
     match instance.run {
         ServerRunState::Down => {}
-        ServerRunState::Stopping if in_order => return AgentStep::Rest,
-        ServerRunState::Primary if in_order && instance.is_responsive => {
+        ServerRunState::Stopping if is_switchover => return AgentStep::Rest,
+        ServerRunState::Primary if is_switchover && instance.is_responsive => {
             return AgentStep::ShutDown;
         }
         _ => return AgentStep::Kill,
     }
-    let closed = match &instance.data {
+    let is_closed_on_disk = match &instance.data {
         DataDirState::Present(on_disk) => *on_disk == StartupRole::Standby(None),
         DataDirState::Empty | DataDirState::Broken => true,
     };
-    if !closed {
+    if !is_closed_on_disk {
         return AgentStep::CloseOnDisk;
     }
     match stored_promise {
@@ -687,23 +722,27 @@ fn step_to_stop_primary(
         Some(promise)
             if instance.position > promise.position && promise.proof == FenceAckKind::Stopped =>
         {
-            let (proof, position) = (FenceAckKind::Stopped, instance.position);
-            AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: promise.is_proven })
+            AgentStep::Pledge(FencePromise {
+                fence,
+                proof: FenceAckKind::Stopped,
+                position: instance.position,
+                is_proven: promise.is_proven,
+            })
         }
         Some(promise) => {
-            let unknown =
+            let must_find_wal_end =
                 instance.position.is_none() && matches!(instance.data, DataDirState::Present(_));
-            let then = if unknown { AgentStep::FindEnd } else { AgentStep::Rest };
-            resend_ack_if_missing(instance, promise, then)
+            let next = if must_find_wal_end { AgentStep::FindEnd } else { AgentStep::Rest };
+            resend_ack_if_missing(instance, promise, next)
         }
         None => {
-            let resigns = in_order && instance.was_shut_down_cleanly && instance.position.is_some();
-            let proof = if resigns { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
-            let position = instance.position;
+            let has_resigned =
+                is_switchover && instance.was_shut_down_cleanly && instance.position.is_some();
+            let proof = if has_resigned { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
             AgentStep::Pledge(FencePromise {
                 fence,
                 proof,
-                position,
+                position: instance.position,
                 is_proven: instance.is_stop_proven,
             })
         }
@@ -717,8 +756,8 @@ fn resend_ack_if_missing(
     promise: &FencePromise,
     otherwise: AgentStep,
 ) -> AgentStep {
-    let has = instance.committed_fence_ack.is_some_and(|(fence, proof, position)| {
+    let is_committed = instance.committed_fence_ack.is_some_and(|(fence, proof, position)| {
         fence == promise.fence && (proof, position) >= (promise.proof, promise.position)
     });
-    if has { otherwise } else { AgentStep::SendReceipt }
+    if is_committed { otherwise } else { AgentStep::SendReceipt }
 }

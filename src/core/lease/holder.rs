@@ -177,11 +177,12 @@ pub struct HolderClock {
 
 impl HolderClock {
     /// Creates the clock for a newly opened session, which holds no lease yet.
-    pub fn new(session: HolderSession, rules: ClockMargins) -> Self {
-        let max_drift_ppm = if leaves_out(Mutant::HolderMargin) { 0 } else { rules.max_drift_ppm };
+    pub fn new(session: HolderSession, margins: ClockMargins) -> Self {
+        let max_drift_ppm =
+            if leaves_out(Mutant::HolderMargin) { 0 } else { margins.max_drift_ppm };
         let budget_ms = if leaves_out(Mutant::FenceBudget) { 0 } else { session.fence_budget_ms };
-        let short = ClockMargins { max_drift_ppm, ..rules }.shortened_ttl(session.ttl_ms);
-        let usable_ttl = short.saturating_sub(Micros::from_ms(budget_ms));
+        let shortened_ttl = ClockMargins { max_drift_ppm, ..margins }.shortened_ttl(session.ttl_ms);
+        let usable_ttl = shortened_ttl.saturating_sub(Micros::from_ms(budget_ms));
         Self {
             session,
             usable_ttl,
@@ -226,7 +227,9 @@ impl HolderClock {
         }
         self.pending_renewals.push_back(sent);
         self.last_sent_at = Some(now);
-        (self.is_due_soon, self.is_due_now, self.can_renew_rarely) = (false, false, false);
+        self.is_due_soon = false;
+        self.is_due_now = false;
+        self.can_renew_rarely = false;
         let answered_by = now.plus(Micros(self.usable_ttl.0 / 2));
         self.kept_alive_until = self.kept_alive_until.map(|until| until.earlier(answered_by));
         Renewal {
@@ -278,10 +281,12 @@ impl HolderClock {
     /// [`IDLE_STANDBY_RENEW_INTERVAL`].
     pub fn piggyback_renewal(&mut self, now: ClockReading) -> bool {
         let soon = now.plus(Micros(self.renew_interval().0 / 2));
-        let with_each = self.is_idle_polling() && !self.can_renew_rarely;
-        let goes = self.next_renewal_at().is_some_and(|due| with_each || due.is_before(soon));
-        self.is_due_now |= goes;
-        goes
+        let renews_with_every_message = self.is_idle_polling() && !self.can_renew_rarely;
+        let can_piggyback = self
+            .next_renewal_at()
+            .is_some_and(|due| renews_with_every_message || due.is_before(soon));
+        self.is_due_now |= can_piggyback;
+        can_piggyback
     }
 
     /// Returns true if the session renews at [`RenewalRate::Idle`], the rate for a session that
@@ -305,9 +310,9 @@ impl HolderClock {
 
     /// Sets the renewal rate. Returns true if the rate changed.
     pub fn set_renewal_rate(&mut self, rate: RenewalRate) -> bool {
-        let is_other = std::mem::replace(&mut self.renewal_rate, rate) != rate;
-        self.can_renew_rarely &= !is_other;
-        is_other
+        let has_changed = std::mem::replace(&mut self.renewal_rate, rate) != rate;
+        self.can_renew_rarely &= !has_changed;
+        has_changed
     }
 
     /// Makes an idle standby renew soon, after a coordinator has reported that it cannot reach
@@ -320,8 +325,8 @@ impl HolderClock {
     /// Returns until when the client assumes that the coordinators keep its session alive. This is
     /// no permission to act: use [`Self::valid_until`] for that.
     pub fn session_alive_until(&self) -> Option<ClockReading> {
-        let kept = self.kept_alive_until.filter(|_| self.void_reason.is_none());
-        [self.valid_until(), kept].into_iter().flatten().reduce(ClockReading::later)
+        let kept_alive_until = self.kept_alive_until.filter(|_| self.void_reason.is_none());
+        [self.valid_until(), kept_alive_until].into_iter().flatten().reduce(ClockReading::later)
     }
 
     /// Returns until when the lease would be valid if a renewal sent at `now` were acknowledged.
@@ -365,38 +370,40 @@ impl HolderClock {
     }
 
     fn extend(&mut self, number: RenewalNumber, now: ClockReading) -> bool {
-        let Ok(at) = self.pending_renewals.binary_search_by_key(&number, |sent| sent.number) else {
+        let Ok(index) = self.pending_renewals.binary_search_by_key(&number, |sent| sent.number)
+        else {
             // This renewal was never sent, or is too old to matter. Without its send time, no
             // deadline can be computed.
             return false;
         };
-        let sent = self.pending_renewals[at];
-        self.pending_renewals.drain(..=at);
+        let sent = self.pending_renewals[index];
+        self.pending_renewals.drain(..=index);
         self.last_acked = self.last_acked.max(number);
         if self.void_reason.is_some() || now.since(sent.sent_at) >= self.usable_ttl {
             return false;
         }
         // Status reports do not keep a session alive once it has included a grant in a renewal, as
         // a former primary's session may have.
-        let is_kept =
+        let is_kept_alive_by_reports =
             matches!(self.renewal_rate, RenewalRate::Rare(_)) && self.known_grant == Revision(0);
-        if is_kept && number == self.last_number {
+        if is_kept_alive_by_reports && number == self.last_number {
             self.can_renew_rarely = true;
             self.kept_alive_until =
                 Some(sent.sent_at.plus(IDLE_STANDBY_RENEW_INTERVAL).plus(self.usable_ttl));
         }
-        let rises = self.base_renewal.is_none_or(|base| {
+        let is_newest = self.base_renewal.is_none_or(|base| {
             sent.sent_at.boottime_us >= base.sent_at.boottime_us
                 && sent.sent_at.raw_us >= base.sent_at.raw_us
         });
-        if rises {
+        if is_newest {
             self.base_renewal = Some(sent);
         }
         // The renewal confirms its grant even if its clock readings were out of order. The lease
         // then still counts from the previous renewal. As in the coordinators' grant confirmation
         // rule (C8), only grants made to this session are confirmed.
-        self.confirmed_grant = self.confirmed_grant.max(sent.known_grant.min(self.session_grant));
-        rises
+        let confirmed_by_renewal = sent.known_grant.min(self.session_grant);
+        self.confirmed_grant = self.confirmed_grant.max(confirmed_by_renewal);
+        is_newest
     }
 
     /// Records a grant that the client learned of from a campaign response or a watch. The next
@@ -409,7 +416,9 @@ impl HolderClock {
 
     fn record_grant_revision(&mut self, grant: Revision) {
         if grant > self.known_grant {
-            (self.known_grant, self.can_renew_rarely, self.kept_alive_until) = (grant, false, None);
+            self.known_grant = grant;
+            self.can_renew_rarely = false;
+            self.kept_alive_until = None;
             self.is_due_now = true;
         }
     }
@@ -444,13 +453,10 @@ impl HolderClock {
         let grant = epoch.revision;
         // A session's id is the revision that opened it, so any grant to this session has a higher
         // revision.
-        let ours =
+        let may_be_own_grant =
             epoch.incarnation == self.session.incarnation && grant.0 > self.session.session.0;
-        if self.void_reason.is_some()
-            || !ours
-            || grant <= self.ended_through
-            || self.resigned_grants.contains(&grant)
-        {
+        let has_ended = grant <= self.ended_through || self.resigned_grants.contains(&grant);
+        if self.void_reason.is_some() || !may_be_own_grant || has_ended {
             return EpochStatus::Over;
         }
         if self.base_renewal.is_none() || grant > self.confirmed_grant {
@@ -488,9 +494,8 @@ impl HolderClock {
             boottime_us: self.latest_reading.boottime_us.max(now.boottime_us),
             raw_us: self.latest_reading.raw_us.max(now.raw_us),
         };
-        if self
-            .base_renewal
-            .is_some_and(|base| self.latest_reading.since(base.sent_at) >= self.usable_ttl)
+        if let Some(base) = self.base_renewal
+            && self.latest_reading.since(base.sent_at) >= self.usable_ttl
         {
             self.ended_through = self.ended_through.max(self.confirmed_grant);
             self.base_renewal = None;

@@ -154,7 +154,7 @@ impl NodeClock {
     /// clock skew rule (C9) shows that the time measured so far cannot be trusted.
     pub fn restart_timers(&mut self, now: ClockReading) {
         let sessions: Vec<_> =
-            self.sessions.iter().map(|(id, clock)| (*id, clock.ttl_ms)).collect();
+            self.sessions.iter().map(|(id, timers)| (*id, timers.ttl_ms)).collect();
         self.reset(self.applied_revision, sessions, now);
         self.rounds.clear();
     }
@@ -184,9 +184,9 @@ impl NodeClock {
                         };
                         is_resolved = true;
                     }
-                    if let Some(clock) = self.sessions.get_mut(&session) {
-                        clock.applied_at = now;
-                        clock.live_from = live_from;
+                    if let Some(timers) = self.sessions.get_mut(&session) {
+                        timers.applied_at = now;
+                        timers.live_from = live_from;
                     } else if let Some(ttl_ms) = ttl_ms_of(session) {
                         self.add_session(
                             session,
@@ -205,21 +205,21 @@ impl NodeClock {
         }
     }
 
-    fn add_session(&mut self, session: SessionId, clock: SessionTimers) {
-        *self.session_count_by_ttl.entry(clock.ttl_ms).or_default() += 1;
+    fn add_session(&mut self, session: SessionId, timers: SessionTimers) {
+        *self.session_count_by_ttl.entry(timers.ttl_ms).or_default() += 1;
         self.schedule_expiry_check(
             session,
-            clock.applied_at.plus(self.margins.extended_ttl(clock.ttl_ms)),
+            timers.applied_at.plus(self.margins.extended_ttl(timers.ttl_ms)),
         );
-        self.sessions.insert(session, clock);
+        self.sessions.insert(session, timers);
     }
 
     fn remove_session(&mut self, session: SessionId) {
-        let Some(clock) = self.sessions.remove(&session) else { return };
-        if let Some(count) = self.session_count_by_ttl.get_mut(&clock.ttl_ms) {
+        let Some(timers) = self.sessions.remove(&session) else { return };
+        if let Some(count) = self.session_count_by_ttl.get_mut(&timers.ttl_ms) {
             *count -= 1;
             if *count == 0 {
-                self.session_count_by_ttl.remove(&clock.ttl_ms);
+                self.session_count_by_ttl.remove(&timers.ttl_ms);
             }
         }
         // A Raft follower never pops the heap, so rebuild it before the entries of ended sessions
@@ -228,8 +228,8 @@ impl NodeClock {
             self.expiry_checks = self
                 .sessions
                 .iter()
-                .map(|(id, clock)| {
-                    let due = clock.applied_at.plus(self.margins.extended_ttl(clock.ttl_ms));
+                .map(|(id, timers)| {
+                    let due = timers.applied_at.plus(self.margins.extended_ttl(timers.ttl_ms));
                     Reverse((due.boottime_us, *id))
                 })
                 .collect();
@@ -240,9 +240,9 @@ impl NodeClock {
         self.expiry_checks.push(Reverse((at.boottime_us, session)));
     }
 
-    /// Records that a read index request returned the commit index `read_index`. `sent` must have
-    /// been read before the request left. The Raft leader must also confirm its own index with a
-    /// quorum, like any other coordinator.
+    /// Records that a read index request returned the commit index `read_index`. `sent_at` must
+    /// have been read before the request left. The Raft leader must also confirm its own index with
+    /// a quorum, like any other coordinator.
     pub fn record_read_index(&mut self, sent_at: ClockReading, read_index: Revision) {
         while let Some(last) = self.rounds.back() {
             // The responses arrived out of order. Dropping the older request is safe, because that
@@ -273,14 +273,16 @@ impl NodeClock {
     pub fn record_failsafe_confirmations(
         &mut self,
         sent: ClockReading,
-        holds: Vec<FailsafeConfirmation>,
+        confirmations: Vec<FailsafeConfirmation>,
     ) {
         self.failsafe_routes.retain(|_, (_, until)| sent.is_before(*until));
-        for FailsafeConfirmation { service, epoch, remaining_ms } in holds {
+        for FailsafeConfirmation { service, epoch, remaining_ms } in confirmations {
             let until = sent.plus(self.margins.shortened_ttl(remaining_ms));
-            let known = self.failsafe_routes.entry(service).or_insert((epoch, until));
-            if known.0 != epoch || known.1.is_before(until) {
-                *known = (epoch, until);
+            let (known_epoch, known_until) =
+                self.failsafe_routes.entry(service).or_insert((epoch, until));
+            if *known_epoch != epoch || known_until.is_before(until) {
+                *known_epoch = epoch;
+                *known_until = until;
             }
         }
     }
@@ -294,9 +296,9 @@ impl NodeClock {
         epoch: Epoch,
         now: ClockReading,
     ) -> bool {
-        self.failsafe_routes
-            .get(service)
-            .is_some_and(|(of, until)| *of == epoch && now.is_before(*until))
+        self.failsafe_routes.get(service).is_some_and(|(confirmed_epoch, until)| {
+            *confirmed_epoch == epoch && now.is_before(*until)
+        })
     }
 
     /// Returns the latest time at which the entry at `index` is known to have been uncommitted: the
@@ -310,8 +312,12 @@ impl NodeClock {
     /// previous one. A time in the past means immediately. `None` if there are no sessions.
     pub fn next_read_index_due(&self) -> Option<ClockReading> {
         let (ttl_ms, _) = self.session_count_by_ttl.first_key_value()?;
-        let every = Micros((Micros::from_ms(*ttl_ms).0 / 6).max(1_000));
-        Some(self.rounds.back().map_or(ClockReading::default(), |round| round.sent_at.plus(every)))
+        let interval = Micros((Micros::from_ms(*ttl_ms).0 / 6).max(1_000));
+        Some(
+            self.rounds
+                .back()
+                .map_or(ClockReading::default(), |round| round.sent_at.plus(interval)),
+        )
     }
 
     /// Returns true if this coordinator may advertise `session` as a lease holder at `now`, under
@@ -324,10 +330,10 @@ impl NodeClock {
     /// further renewal, or `None` if it may not now. Anything that passes this information on must
     /// not rely on it for longer.
     pub fn remaining_live_time(&self, session: SessionId, now: ClockReading) -> Option<Micros> {
-        let clock = self.sessions.get(&session)?;
-        let passed = now.since(clock.live_from?);
-        let length = self.margins.shortened_ttl(clock.ttl_ms);
-        (passed < length).then(|| length.saturating_sub(passed))
+        let timers = self.sessions.get(&session)?;
+        let passed = now.since(timers.live_from?);
+        let ttl = self.margins.shortened_ttl(timers.ttl_ms);
+        (passed < ttl).then(|| ttl.saturating_sub(passed))
     }
 
     /// Returns true if `session` was renewed recently enough to belong to an idle standby, which
@@ -336,18 +342,18 @@ impl NodeClock {
     /// This is only a hint for status output and requests, based on the fact that the Raft leader
     /// ends the session of a silent standby. It must never be used to advertise a lease holder.
     pub fn may_be_idle_standby(&self, session: SessionId, now: ClockReading) -> bool {
-        self.sessions.get(&session).is_some_and(|clock| {
-            now.since(clock.applied_at)
+        self.sessions.get(&session).is_some_and(|timers| {
+            now.since(timers.applied_at)
                 < IDLE_STANDBY_RENEW_INTERVAL
-                    .saturating_add(self.margins.extended_ttl(clock.ttl_ms))
+                    .saturating_add(self.margins.extended_ttl(timers.ttl_ms))
         })
     }
 
     /// Returns true if this coordinator has waited long enough to propose the expiry of `session`,
     /// under the late coordinator expiry rule (C2).
     pub fn may_expire(&self, session: SessionId, now: ClockReading) -> bool {
-        self.sessions.get(&session).is_some_and(|clock| {
-            clock.time_since_activity(now) >= self.margins.extended_ttl(clock.ttl_ms)
+        self.sessions.get(&session).is_some_and(|timers| {
+            timers.time_since_activity(now) >= self.margins.extended_ttl(timers.ttl_ms)
         })
     }
 
@@ -355,9 +361,9 @@ impl NodeClock {
     /// keepalive rule (Q6). This does not extend the time for which the session may be advertised
     /// as a lease holder.
     pub fn record_keepalive(&mut self, session: SessionId, at: ClockReading) {
-        if let Some(clock) = self.sessions.get_mut(&session) {
-            clock.last_keepalive_at =
-                Some(clock.last_keepalive_at.map_or(at, |before| before.later(at)));
+        if let Some(timers) = self.sessions.get_mut(&session) {
+            timers.last_keepalive_at =
+                Some(timers.last_keepalive_at.map_or(at, |before| before.later(at)));
         }
     }
 
@@ -365,17 +371,21 @@ impl NodeClock {
     /// scheduled by then are examined, and the result is also true if there are too many of those.
     pub fn may_have_expiry_by(&mut self, end: ClockReading) -> bool {
         for _ in 0..MAX_EXPIRY_CHECKS {
-            let first = self.expiry_checks.peek().filter(|first| first.0.0 <= end.boottime_us);
-            let Some(&Reverse((_, session))) = first else { return false };
+            let Some(&Reverse((check_at_us, session))) = self.expiry_checks.peek() else {
+                return false;
+            };
+            if check_at_us > end.boottime_us {
+                return false;
+            }
             if self.may_expire(session, end) {
                 return true;
             }
             self.expiry_checks.pop();
-            if let Some(clock) = self.sessions.get(&session) {
+            if let Some(timers) = self.sessions.get(&session) {
                 let left = self
                     .margins
-                    .extended_ttl(clock.ttl_ms)
-                    .saturating_sub(clock.time_since_activity(end));
+                    .extended_ttl(timers.ttl_ms)
+                    .saturating_sub(timers.time_since_activity(end));
                 self.schedule_expiry_check(session, end.plus(left));
             }
         }
@@ -385,8 +395,8 @@ impl NodeClock {
     /// Returns true if a lease of `ttl_ms`, counted from the newest renewal of `session`, has
     /// expired under the late coordinator expiry rule (C2). The session's own TTL is ignored.
     pub fn has_ttl_elapsed(&self, session: SessionId, ttl_ms: u64, now: ClockReading) -> bool {
-        self.sessions.get(&session).is_some_and(|clock| {
-            min_elapsed(now, clock.applied_at) >= self.margins.extended_ttl(ttl_ms)
+        self.sessions.get(&session).is_some_and(|timers| {
+            min_elapsed(now, timers.applied_at) >= self.margins.extended_ttl(ttl_ms)
         })
     }
 
@@ -420,18 +430,18 @@ impl NodeClock {
                 break;
             }
             self.expiry_checks.pop();
-            let Some(clock) = self.sessions.get(&session).copied() else { continue };
-            let passed = clock.time_since_activity(now);
-            let length = self.margins.extended_ttl(clock.ttl_ms);
-            let again = if passed >= length {
+            let Some(timers) = self.sessions.get(&session).copied() else { continue };
+            let passed = timers.time_since_activity(now);
+            let ttl = self.margins.extended_ttl(timers.ttl_ms);
+            let next_check_in = if passed >= ttl {
                 due.push(session);
                 EXPIRY_RETRY_INTERVAL
             } else {
                 // Wait at least a millisecond, so that this loop cannot spin if the raw monotonic
                 // clock has stopped.
-                length.saturating_sub(passed).max(Micros(1_000))
+                ttl.saturating_sub(passed).max(Micros(1_000))
             };
-            self.schedule_expiry_check(session, now.plus(again));
+            self.schedule_expiry_check(session, now.plus(next_check_in));
         }
         due
     }

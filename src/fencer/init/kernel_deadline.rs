@@ -55,9 +55,12 @@ impl KernelDeadlineMargin {
     /// A larger fence budget applies only from the next lease deadline on, because the agent
     /// computed the current deadline with the smaller budget.
     fn kernel_deadline_for(&mut self, until: Option<ClockReading>) -> Option<u64> {
-        let (last, budget_us) = self.last_deadline_and_budget;
-        let budget_us =
-            if last == until { budget_us.min(self.agent_budget_us) } else { self.agent_budget_us };
+        let (last_deadline, last_budget_us) = self.last_deadline_and_budget;
+        let budget_us = if last_deadline == until {
+            last_budget_us.min(self.agent_budget_us)
+        } else {
+            self.agent_budget_us
+        };
         self.last_deadline_and_budget = (until, budget_us);
         // A lease deadline has values for two clocks, which differ by less than the margin of the
         // early holder expiry rule (C1). Use CLOCK_BOOTTIME, because it keeps counting during a
@@ -216,9 +219,10 @@ impl SupervisorLink {
         loop {
             self.read_replies();
             let left_us = end_us.saturating_sub(clock::now().boottime_us);
-            let Some(supervisor) = self.socket.as_ref().filter(|_| self.is_unconfirmed()) else {
+            let Some(supervisor) = &self.socket else { return true };
+            if !self.is_unconfirmed() {
                 return true;
-            };
+            }
             if left_us == 0 {
                 return false;
             }
@@ -281,27 +285,27 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// With the keeper's end in the test's hand.
+    /// Returns a link and the supervisor's end of its socket, on which the test replies.
     fn kernel() -> (SupervisorLink, UnixStream) {
-        let (ours, keepers) = UnixStream::pair().unwrap();
+        let (ours, supervisor) = UnixStream::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
-        (SupervisorLink::new(Some(ours)), keepers)
+        (SupervisorLink::new(Some(ours)), supervisor)
     }
 
-    fn answer(keepers: &mut UnixStream) -> u64 {
+    fn answer(supervisor: &mut UnixStream) -> u64 {
         let mut request = [0; TimerRequest::ENCODED_BYTES];
-        keepers.read_exact(&mut request).unwrap();
-        keepers.write_all(&request).unwrap();
+        supervisor.read_exact(&mut request).unwrap();
+        supervisor.write_all(&request).unwrap();
         TimerRequest::decode(request).deadline_us
     }
 
     #[test]
     fn a_first_or_an_earlier_deadline_is_waited_for_and_a_later_one_is_not() {
-        let (mut kernel, mut keepers) = kernel();
+        let (mut kernel, mut supervisor) = kernel();
         kernel.request_deadline(Some(100));
         assert!(!kernel.await_confirmation(), "nothing is in force yet");
         assert!(kernel.deadline_status().unwrap().is_late);
-        assert_eq!(answer(&mut keepers), 100);
+        assert_eq!(answer(&mut supervisor), 100);
         assert!(kernel.await_confirmation());
         kernel.request_deadline(Some(200));
         assert!(kernel.await_confirmation(), "the earlier one stands until the keeper answers");
@@ -311,9 +315,9 @@ mod tests {
         );
         kernel.request_deadline(Some(150));
         assert!(!kernel.await_confirmation(), "200 may be in force, or will be");
-        assert_eq!(answer(&mut keepers), 200);
+        assert_eq!(answer(&mut supervisor), 200);
         assert!(!kernel.await_confirmation());
-        assert_eq!(answer(&mut keepers), 150);
+        assert_eq!(answer(&mut supervisor), 150);
         assert!(kernel.await_confirmation());
         kernel.request_deadline(None);
         assert!(kernel.await_confirmation());
@@ -323,17 +327,17 @@ mod tests {
 
     #[test]
     fn what_is_in_force_is_not_asked_for_again() {
-        let (mut kernel, mut keepers) = kernel();
+        let (mut kernel, mut supervisor) = kernel();
         for _ in 0..3 {
             kernel.request_deadline(Some(100));
         }
         kernel.request_deadline(Some(300));
-        assert_eq!([answer(&mut keepers), answer(&mut keepers)], [100, 300]);
+        assert_eq!([answer(&mut supervisor), answer(&mut supervisor)], [100, 300]);
     }
 
     #[test]
     fn the_kernel_has_half_of_the_budget_and_a_longer_one_counts_from_the_next_deadline_on() {
-        let (mut kernel, _keepers) = kernel();
+        let (mut kernel, _supervisor) = kernel();
         let at = |us| Some(ClockReading::at_us(us));
         assert_eq!(kernel.kernel_deadline_for(None), None);
         assert_eq!(kernel.kernel_deadline_for(at(1_000_000)), Some(1_125_000));

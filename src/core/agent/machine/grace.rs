@@ -80,16 +80,17 @@ impl AgentMachine {
     /// server keeps running after the agent exits.
     pub fn may_exit(&self) -> bool {
         let Some(stopped_at) = self.grace.stop_requested_at else { return false };
-        let within =
+        let renewal_timeout =
             if self.grace.is_requested { GRACE_RENEWAL_TIMEOUT } else { LAST_RENEWAL_TIMEOUT };
         let is_done = match self.grace.is_requested {
             true => self.grace.is_given,
             false => self.renewed_since_stop().is_some(),
         };
         let waited = self.now().since(stopped_at);
-        (is_done || !self.holds_lease() || waited >= within)
-            && (!self.may_soon_allow_grace() || waited >= GRACE_RENEWAL_TIMEOUT)
-            && (!self.is_changing_sync_set() || waited >= SYNC_SET_CHANGE_TIMEOUT)
+        let awaits_renewal = !is_done && self.holds_lease() && waited < renewal_timeout;
+        let awaits_grace = self.may_soon_allow_grace() && waited < GRACE_RENEWAL_TIMEOUT;
+        let awaits_sync_set = self.is_changing_sync_set() && waited < SYNC_SET_CHANGE_TIMEOUT;
+        !awaits_renewal && !awaits_grace && !awaits_sync_set
     }
 
     /// Returns true if a newly started agent may soon be able to request a grace period. It has

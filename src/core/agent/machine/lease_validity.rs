@@ -75,7 +75,7 @@ pub(super) struct AgentLeaseState {
 
 impl AgentLeaseState {
     /// Creates the lease state for a fencer that has already received deadlines with sequence
-    /// numbers up to `number`.
+    /// numbers up to `deadline_number`.
     pub fn new(deadline_number: RenewalNumber) -> Self {
         Self {
             failsafe: FailsafeLimitTracker::new(deadline_number),
@@ -92,8 +92,9 @@ impl AgentLeaseState {
     }
 
     pub fn reset_for_new_session(&mut self) {
-        (self.last_renewal_before_exit, self.renewal_rate, self.renewal_report) =
-            (None, RenewalRate::Usual, None);
+        self.last_renewal_before_exit = None;
+        self.renewal_rate = RenewalRate::Usual;
+        self.renewal_report = None;
     }
 }
 
@@ -124,62 +125,90 @@ impl AgentMachine {
     }
 
     pub(super) fn holds_lease(&self) -> bool {
-        let Some(session) = self.session().filter(|it| it.grant == self.grant) else {
+        let Some(session) = self.session().filter(|session| session.grant == self.grant) else {
             return false;
         };
         let is_confirmed = session.standing == EpochStatus::Held
-            || session.standing == EpochStatus::Unconfirmed && leaves_out(Mutant::GrantRenewed);
+            || (session.standing == EpochStatus::Unconfirmed && leaves_out(Mutant::GrantRenewed));
         // In-place restart rule (E4): after the server has exited, only a renewal that was
         // acknowledged after the exit counts.
-        let is_newer =
-            session.deadline.map(|(number, _)| number) > self.lease.last_renewal_before_exit;
-        is_confirmed && is_newer && self.agent_state.is_lease_of_current_grant(self.grant)
+        let last_renewal = session.deadline.map(|(number, _)| number);
+        let is_renewed_since_exit = last_renewal > self.lease.last_renewal_before_exit;
+        is_confirmed
+            && is_renewed_since_exit
+            && self.agent_state.is_lease_of_current_grant(self.grant)
     }
 
     /// Computes until when the primary may accept writes, and sends that deadline to the fencer.
     pub(super) fn update_write_deadline(&mut self) {
-        let (now, budget) = (self.now(), self.setup.fence_budget_ms);
-        let held = self.session().filter(|_| self.holds_lease());
-        self.lease.write_permission.lease = held.and_then(|it| it.deadline).map(|(_, until)| until);
-        self.lease.ttl_ms = held.map_or(self.lease.ttl_ms, |it| it.ttl_ms);
-        self.keep_promises(held);
-        let set =
-            self.sync_set_while_blocked().map(|set| set.revision).or(self.local.sync_set_in_effect);
-        let until = self.lease.terms.as_ref().and_then(|terms| {
-            self.lease.write_permission.valid_until(
-                terms,
-                set,
-                self.agent_state.unprotected,
-                budget,
-                now,
-            )
-        });
+        let now = self.now();
+        let budget_ms = self.setup.fence_budget_ms;
+        let lease_session = self.session().filter(|_| self.holds_lease());
+        self.lease.write_permission.lease =
+            lease_session.and_then(|session| session.deadline).map(|(_, until)| until);
+        if let Some(session) = lease_session {
+            self.lease.ttl_ms = session.ttl_ms;
+        }
+        self.keep_promises(lease_session);
+
+        let until = self.write_permission_end(now);
         let until = self.limit_to_rpo(until);
-        if let Some(SessionFacts { renewed_at: Some(sent), promised_limit, .. }) = held {
+        if let Some(SessionFacts { renewed_at: Some(sent), promised_limit, .. }) = lease_session {
             self.lease.failsafe.record_renewal(sent, promised_limit);
         }
-        let until = self.lease.failsafe.cap_deadline(&self.lease.write_permission, until, budget);
-        let pausing = self.pause_progress();
+        let until =
+            self.lease.failsafe.cap_deadline(&self.lease.write_permission, until, budget_ms);
+
+        let pause_state = self.pause_progress();
         self.lease.advertisement = match self.is_assigned_primary() {
-            true => PrimaryValidity::decide(until, self.check_pause_exemption(pausing), now),
+            true => PrimaryValidity::decide(until, self.check_pause_exemption(pause_state), now),
             false => PrimaryValidity::Never,
         };
-        (self.view.holds_lease, self.view.may_serve) =
-            (held.is_some(), self.lease.advertisement.may_serve());
+        self.view.holds_lease = lease_session.is_some();
+        self.view.may_serve = self.lease.advertisement.may_serve();
         if self.view.may_serve {
             self.local.keep_adopted_clients();
         }
-        match (pausing.pause_to_disarm_for().filter(|_| !self.is_rpo_enforced()), until) {
-            _ if !self.is_assigned_primary() => {}
-            (Some(pause), _) => self.disarm_for_pause(pause),
-            // The fencer is already paused, so leave it without a deadline. A new session has no
-            // committed renewal yet, but all of its renewals will report the pause.
-            _ if pausing.is_in_effect() => {}
-            (None, Some(until)) if !self.should_stay_disarmed() => {
-                self.update_grace_period(until);
-                self.extend_fencer_deadline(until);
-            }
-            (None, _) => {}
+        self.update_fencer(pause_state, until);
+    }
+
+    /// Returns until when the lease or the standbys' confirmations permit writes, before the hard
+    /// RPO and the failsafe time limit are applied. `None` if nothing permits writes now.
+    fn write_permission_end(&self, now: ClockReading) -> Option<ClockReading> {
+        let blocked_set = self.sync_set_while_blocked().map(|set| set.revision);
+        let current_set = blocked_set.or(self.local.sync_set_in_effect);
+        let terms = self.lease.terms.as_ref()?;
+        self.lease.write_permission.valid_until(
+            terms,
+            current_set,
+            self.agent_state.unprotected,
+            self.setup.fence_budget_ms,
+            now,
+        )
+    }
+
+    /// Removes the fencer's deadline for a maintenance pause, or else extends it to `until`. If
+    /// `until` is `None`, the fencer keeps its current deadline and kills PostgreSQL at that time.
+    fn update_fencer(&mut self, pause_state: PauseState, until: Option<ClockReading>) {
+        let pause_to_disarm_for =
+            pause_state.pause_to_disarm_for().filter(|_| !self.is_rpo_enforced());
+        if !self.is_assigned_primary() {
+            return;
+        }
+        if let Some(pause) = pause_to_disarm_for {
+            self.disarm_for_pause(pause);
+            return;
+        }
+        // The fencer is already paused, so leave it without a deadline. A new session has no
+        // committed renewal yet, but all of its renewals will report the pause.
+        if pause_state.is_in_effect() {
+            return;
+        }
+        if let Some(until) = until
+            && !self.should_stay_disarmed()
+        {
+            self.update_grace_period(until);
+            self.extend_fencer_deadline(until);
         }
     }
 
@@ -192,7 +221,7 @@ impl AgentMachine {
     /// lockout rule (K3).
     fn can_commit_without_standbys(&self) -> bool {
         self.agent_state.unprotected
-            || self.lease.terms.as_ref().is_some_and(|it| it.mode == ReplicationMode::Lease)
+            || self.lease.terms.as_ref().is_some_and(|terms| terms.mode == ReplicationMode::Lease)
     }
 
     /// Returns true if the primary may accept writes without a lease, because a maintenance pause
@@ -202,12 +231,12 @@ impl AgentMachine {
     /// reconnected has time to get its lease. Renewals keep reporting the pause until the fencer
     /// has a deadline again, so the coordinators cannot mistake a lease expiry in that interval for
     /// proof that the primary has stopped.
-    fn check_pause_exemption(&mut self, pausing: PauseState) -> bool {
-        if pausing.is_in_effect() {
+    fn check_pause_exemption(&mut self, pause_state: PauseState) -> bool {
+        if pause_state.is_in_effect() {
             let ttl_ms = self.lease.terms.as_ref().map_or(0, |terms| terms.ttl_ms);
             self.lease.pause_exempt_until = Some(self.now().plus(Micros::from_ms(ttl_ms)));
         }
-        pausing.runs_without_deadline
+        pause_state.runs_without_deadline
             && !self.is_time_reached(self.lease.pause_exempt_until)
             && self.can_commit_without_standbys()
     }
@@ -219,10 +248,10 @@ impl AgentMachine {
     /// proof that the primary has stopped, the coordinators refuse a shorter TTL, under the agent
     /// takeover rule (E2).
     pub fn min_session_ttl_ms(&self) -> u64 {
-        let runs = self.is_assigned_primary()
+        let is_running_primary = self.is_assigned_primary()
             && self.local.running
             && self.agent_state.led == self.agent_state.directive_number().epoch;
-        if runs && self.can_commit_without_standbys() { self.lease.ttl_ms } else { 0 }
+        if is_running_primary && self.can_commit_without_standbys() { self.lease.ttl_ms } else { 0 }
     }
 
     /// Returns how far a maintenance pause has progressed: announced, committed in a renewal, or
@@ -256,11 +285,8 @@ impl AgentMachine {
     /// Returns the maintenance pause for which the agent requested the removal of the fencer's
     /// deadline, if that request is too recent to be repeated.
     fn recent_disarm_request(&self) -> Option<Revision> {
-        let recent = self
-            .lease
-            .last_disarm_request
-            .filter(|(at, _)| self.now().since(*at) < DISARM_RETRY_INTERVAL);
-        recent.map(|(_, pause)| pause)
+        let (requested_at, pause) = self.lease.last_disarm_request?;
+        (self.now().since(requested_at) < DISARM_RETRY_INTERVAL).then_some(pause)
     }
 
     fn disarm_for_pause(&mut self, pause: Revision) {
@@ -286,10 +312,13 @@ impl AgentMachine {
     /// Returns true if a primary that rejects clients may keep running without a fencer deadline.
     /// See the failsafe client lockout rule (K3).
     fn can_disarm_while_closed(&self) -> bool {
-        let may_hold = self.agent_state.allows_failsafe_mode()
+        let is_failsafe_unlimited = self.agent_state.allows_failsafe_mode()
             && !self.lease.failsafe.is_limited()
             && !self.is_rpo_enforced();
-        self.lease.terms.as_ref().is_some_and(|terms| may_run_locked_out(terms, may_hold))
+        self.lease
+            .terms
+            .as_ref()
+            .is_some_and(|terms| may_run_locked_out(terms, is_failsafe_unlimited))
     }
 
     /// Returns true if the primary may not accept writes, has no fencer deadline, and needs none.
@@ -314,28 +343,30 @@ impl AgentMachine {
             self.local.running && self.local.data == DataDirState::Present(StartupRole::Primary);
         // On a slow disk, a promotion can outlast the deadline that was set when it began. Keep
         // extending that deadline while the lease is valid.
-        let promotes = self.work.may_be_promoted
+        let is_promoting = self.work.may_be_promoted
             && (self.facts.fencer.deadline.is_some() || leaves_out(Mutant::PromotionArmsFirst))
             && !leaves_out(Mutant::PromotionExtended);
-        let until = if is_primary {
-            Some(until)
+        let new_deadline = if is_primary {
+            until
+        } else if is_promoting && let Some(lease_end) = self.lease.write_permission.lease {
+            lease_end
         } else {
-            self.lease.write_permission.lease.filter(|_| promotes)
+            return;
         };
-        if let Some(until) = until
-            && self.lease.armed_until.is_none_or(|at| at.is_before(until))
-        {
-            let arm = self.next_fencer_deadline(until);
-            self.emit(AgentEffect::Arm(arm));
+        if self.lease.armed_until.is_none_or(|current| current.is_before(new_deadline)) {
+            let request = self.next_fencer_deadline(new_deadline);
+            self.emit(AgentEffect::Arm(request));
         }
     }
 
     /// Records `until` as the fencer's deadline, and returns the request for the fencer with the
     /// next sequence number.
     pub(super) fn next_fencer_deadline(&mut self, until: ClockReading) -> FencerDeadline {
-        (self.lease.armed_until, self.lease.pause_exempt_until) = (Some(until), None);
+        self.lease.armed_until = Some(until);
+        self.lease.pause_exempt_until = None;
         self.lease.deadline_number.0 += 1;
-        let epoch = self.agent_state.directive.as_ref().map_or(Epoch::NONE, |it| it.epoch);
+        let epoch =
+            self.agent_state.directive.as_ref().map_or(Epoch::NONE, |directive| directive.epoch);
         FencerDeadline { epoch, number: self.lease.deadline_number, until }
     }
 
@@ -345,15 +376,17 @@ impl AgentMachine {
     pub(super) fn drop_write_permission(&mut self) {
         self.lease.write_permission = WritePermission::default();
         self.lease.last_renewal_before_exit =
-            self.session().and_then(|it| it.deadline).map(|(number, _)| number);
+            self.session().and_then(|session| session.deadline).map(|(number, _)| number);
     }
 
     /// Stops counting new quorum confirmations once the coordinators have refused the primary's
     /// lease renewal, under the failsafe latch rule (K2). Otherwise a primary that may be being
     /// replaced could continue in failsafe mode.
     pub(super) fn latch_on_refused_renewal(&mut self) {
-        let void = self.session().filter(|_| self.grant.0 > 0).and_then(|it| it.void_reason);
-        if matches!(void, Some(VoidReason::SessionGone | VoidReason::NonceStale)) {
+        if let Some(session) = self.session()
+            && self.grant.0 > 0
+            && matches!(session.void_reason, Some(VoidReason::SessionGone | VoidReason::NonceStale))
+        {
             self.set_failsafe_latch("the coordinators refused a lease renewal");
         }
     }
@@ -365,42 +398,47 @@ impl AgentMachine {
     /// sooner.
     pub(super) fn update_renewal_rate(&mut self) {
         let Some(session) = self.session() else { return };
-        let leased = self
-            .policy()
-            .filter(|it| it.mode == ReplicationMode::Lease && self.is_assigned_primary());
-        let stalled = self.local.conditions.since(ConditionKind::DiskStalled);
-        let dead =
-            stalled.zip(leased).map(|(since, it)| since.plus(it.detection.disk_dead_after()));
-        let own = match self.order().is_some_and(idle_polling::allows_idle_session)
-            && !self.view.is_expected_primary
-        {
-            true => RenewalRate::Idle,
-            false => renewal_schedule_for_stall(
-                dead,
-                self.lease.write_permission.lease,
-                session.expiry_if_renewed,
-                self.now(),
-            ),
-        };
-        self.lease.is_renewal_suspended = matches!(own, RenewalRate::Rest(_));
+        let mut rate = self.base_renewal_rate(session);
+        self.lease.is_renewal_suspended = matches!(rate, RenewalRate::Rest(_));
         // Coordinator overload protection rule (Q8): if quorum confirmations can replace the lease
         // indefinitely, do not speed up after a late renewal. That would only add load to
         // coordinators that are already slow.
-        let instruction =
-            self.instruction().filter(|it| it.compares_clocks_rarely || !self.is_renewal_late());
-        let own = instruction.map_or(own, |instruction| {
-            self.poll_mode().instructed_renewal_schedule(own, instruction)
-        });
-        let is_cut = self.now().is_before(self.drill.link_cut_until);
-        let own = if self.is_stopping() && !self.lease.is_renewal_suspended {
-            RenewalRate::Soon
-        } else {
-            own
-        };
-        let renewal_rate = if is_cut { RenewalRate::Rest(self.drill.link_cut_until) } else { own };
-        if std::mem::replace(&mut self.lease.renewal_rate, renewal_rate) != renewal_rate {
-            self.emit(AgentEffect::SetRenewalSchedule(renewal_rate));
+        if let Some(instruction) = self.instruction()
+            && (instruction.compares_clocks_rarely || !self.is_renewal_late())
+        {
+            rate = self.poll_mode().instructed_renewal_schedule(rate, instruction);
         }
+        if self.is_stopping() && !self.lease.is_renewal_suspended {
+            rate = RenewalRate::Soon;
+        }
+        if self.now().is_before(self.drill.link_cut_until) {
+            rate = RenewalRate::Rest(self.drill.link_cut_until);
+        }
+        if std::mem::replace(&mut self.lease.renewal_rate, rate) != rate {
+            self.emit(AgentEffect::SetRenewalSchedule(rate));
+        }
+    }
+
+    /// Returns the renewal rate that follows from the desired role and the state of the disk.
+    fn base_renewal_rate(&self, session: SessionFacts) -> RenewalRate {
+        let lease_mode_policy = self
+            .policy()
+            .filter(|policy| policy.mode == ReplicationMode::Lease && self.is_assigned_primary());
+        let stalled_since = self.local.conditions.since(ConditionKind::DiskStalled);
+        let disk_dead_at = stalled_since
+            .zip(lease_mode_policy)
+            .map(|(since, policy)| since.plus(policy.detection.disk_dead_after()));
+        let may_be_idle = self.order().is_some_and(idle_polling::allows_idle_session)
+            && !self.view.is_expected_primary;
+        if may_be_idle {
+            return RenewalRate::Idle;
+        }
+        renewal_schedule_for_stall(
+            disk_dead_at,
+            self.lease.write_permission.lease,
+            session.expiry_if_renewed,
+            self.now(),
+        )
     }
 
     /// Updates the report that lease renewals carry, if it has changed.
@@ -448,11 +486,14 @@ impl AgentMachine {
     /// which provide its quorum confirmations (K1). Test commits, and the probes that run with
     /// them, continue while the agent blocks commits to enforce a hard RPO.
     pub(super) fn update_test_commits(&mut self) {
-        let set =
-            self.local.sync_set_in_effect.or(self.local.are_commits_blocked.then_some(Revision(0)));
-        let set = set.filter(|_| {
-            self.local.run_state() == ServerRunState::Primary && self.is_assigned_primary()
-        });
+        let placeholder_while_blocked = self.local.are_commits_blocked.then_some(Revision(0));
+        let is_primary =
+            self.local.run_state() == ServerRunState::Primary && self.is_assigned_primary();
+        let set = if is_primary {
+            self.local.sync_set_in_effect.or(placeholder_while_blocked)
+        } else {
+            None
+        };
         if std::mem::replace(&mut self.lease.test_commit_set, set) != set {
             self.emit(AgentEffect::Certify(set));
         }

@@ -100,29 +100,31 @@ impl AgentMachine {
 
     pub(super) fn on_instruction(&mut self, instruction: Box<Instruction>) {
         let mut agent_state = self.agent_state.clone();
-        instruction.lineage.0.iter().for_each(|branch| agent_state.lineage.record_branch(*branch));
+        for branch in &instruction.lineage.0 {
+            agent_state.lineage.record_branch(*branch);
+        }
         agent_state.stream_names.update(
             (instruction.read_at.0.counter, instruction.read_at.1),
             &instruction.stream_names,
         );
-        let taken = match agent_state.accept_directive(&instruction.directive) {
+        let outcome = match agent_state.accept_directive(&instruction.directive) {
             DirectiveOutcome::Stale { .. } if leaves_out(Mutant::LowerDirectiveRefused) => {
                 agent_state.directive = Some(instruction.directive.clone());
                 DirectiveOutcome::New
             }
-            taken => taken,
+            outcome => outcome,
         };
-        self.store_state(agent_state, StateWriteReason::Directive(instruction, taken));
+        self.store_state(agent_state, StateWriteReason::Directive(instruction, outcome));
     }
 
-    /// Puts an instruction into effect after the agent state file has been updated, unless `taken`
-    /// says that its desired role is outdated.
+    /// Puts an instruction into effect after the agent state file has been updated, unless
+    /// `outcome` says that its desired role is outdated.
     pub(super) fn apply_instruction(
         &mut self,
         instruction: Box<Instruction>,
-        taken: DirectiveOutcome,
+        outcome: DirectiveOutcome,
     ) {
-        match taken {
+        match outcome {
             DirectiveOutcome::Stale { current } => {
                 return self.log(AgentNotice::StaleDirective {
                     have: current,
@@ -135,8 +137,10 @@ impl AgentMachine {
         if instruction.promoted && self.work.failure_count == 0 {
             self.work.next_step_at = None;
         }
-        let is_another = instruction.holder.as_ref().is_some_and(|holder| holder != self.me());
-        if self.agent_state.led != Epoch::NONE && (is_another || instruction.fence.is_some()) {
+        let has_other_holder =
+            instruction.holder.as_ref().is_some_and(|holder| holder != self.me());
+        if self.agent_state.led != Epoch::NONE && (has_other_holder || instruction.fence.is_some())
+        {
             self.set_failsafe_latch("another instance may be primary");
         }
         self.outbox.has_reported_wal_end &= !instruction.must_repeat_start;
@@ -149,24 +153,23 @@ impl AgentMachine {
         let mut terms = PrimaryTerms::from_instruction(&instruction, self.me());
         terms.assign_pause_number(self.lease.terms.as_ref(), self.facts.fencer.pause);
         self.set_lease_terms(terms);
-        let (mark, at, fault) = (
-            instruction.lease_revision,
-            (instruction.read_at.0.counter, instruction.read_at.1),
-            instruction.drill_fault,
-        );
+        let grant = instruction.lease_revision;
+        let read_at = (instruction.read_at.0.counter, instruction.read_at.1);
+        let fault = instruction.drill_fault;
         self.instruction = Some(instruction);
-        self.adopt_grant(mark);
-        self.inject_drill_fault(at, fault);
+        self.adopt_grant(grant);
+        self.inject_drill_fault(read_at, fault);
         self.emit(AgentEffect::Reconfigure);
         self.emit(AgentEffect::PollServer);
     }
 
     fn on_new_directive(&mut self, instruction: &Instruction) {
         self.log(AgentNotice::Directed(instruction.directive.clone()));
-        (self.outbox.last_urgent_change_at, self.work.directive_received_at) =
-            (self.now(), self.now());
-        (self.local.diverged, self.local.replayed_end, self.view.committed_fence_ack) =
-            (None, None, None);
+        self.outbox.last_urgent_change_at = self.now();
+        self.work.directive_received_at = self.now();
+        self.local.diverged = None;
+        self.local.replayed_end = None;
+        self.view.committed_fence_ack = None;
         self.local.relay = Default::default();
         // A stopped standby briefly waits for the new primary's promotion, because until then there
         // is no new timeline history to compare with.
@@ -180,8 +183,9 @@ impl AgentMachine {
 
     fn update_log_view(&mut self, instruction: &Instruction) {
         let view = &mut self.view;
-        (view.timeline, view.is_expected_primary, view.maintenance_task) =
-            (instruction.timeline, instruction.is_expected_primary, instruction.maintenance_task);
+        view.timeline = instruction.timeline;
+        view.is_expected_primary = instruction.is_expected_primary;
+        view.maintenance_task = instruction.maintenance_task;
         view.promoted_epoch = if instruction.promoted { instruction.epoch } else { Epoch::NONE };
         // Closed routes are expected while a switchover is being prepared, because the switchover
         // closes them itself.
@@ -199,14 +203,17 @@ impl AgentMachine {
             .spec
             .instances
             .iter()
-            .map(|one| (one.address.clone(), one.name.clone()))
+            .map(|instance| (instance.address.clone(), instance.name.clone()))
             .collect();
         view.instances_by_address
             .extend(instruction.external_primary().into_iter().flat_map(FollowPolicy::named_hosts));
         // The settings for following the external primary have changed, so the standby must
         // reconnect with a different login or slot.
-        let was = self.instruction.as_ref().and_then(|was| was.external_primary());
-        if was.zip(instruction.external_primary()).is_some_and(|(was, now)| was != now) {
+        if let Some(previous) = &self.instruction
+            && let Some(old_settings) = previous.external_primary()
+            && let Some(new_settings) = instruction.external_primary()
+            && old_settings != new_settings
+        {
             self.local.record_streams_renamed(true, false);
             self.outside.clone_count = 0;
         }
@@ -230,8 +237,8 @@ impl AgentMachine {
                 let lasts = Micros::from_ms(u64::from(seconds) * 1_000);
                 // The fault can be marked as done now, because the coordinators see that only in
                 // the first status report after the agent reconnects.
-                (self.drill.last_completed, self.drill.link_cut_until) =
-                    (id, self.now().plus(lasts));
+                self.drill.last_completed = id;
+                self.drill.link_cut_until = self.now().plus(lasts);
                 self.outbox.is_attached = false;
                 self.emit(AgentEffect::CutLink(lasts));
             }
@@ -245,12 +252,11 @@ impl AgentMachine {
     /// Ends a drill's interruption of replication once its time is up, or once the coordinators no
     /// longer request it.
     pub(super) fn expire_replication_cut(&mut self) {
-        let (now, ordered) = (
-            self.now(),
-            self.instruction().and_then(|instruction| instruction.drill_fault).map(|it| it.0),
-        );
+        let now = self.now();
+        let requested_fault = self.instruction().and_then(|instruction| instruction.drill_fault);
+        let requested_id = requested_fault.map(|(id, _)| id);
         let is_over = |(id, until): &mut (Revision, ClockReading)| {
-            ordered != Some(*id) || !now.is_before(*until)
+            requested_id != Some(*id) || !now.is_before(*until)
         };
         if let Some((id, _)) = self.drill.replication_cut.take_if(is_over) {
             self.drill.last_completed = id;

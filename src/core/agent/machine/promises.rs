@@ -88,8 +88,10 @@ impl PromiseTracker {
 
     /// Restores the promises that bound the previous agent process, and the duration of its lease.
     /// See the failsafe state persistence rule (K10).
-    pub fn restore(&mut self, promises: WitnessPromises, lasts: Micros) {
-        (self.reported, self.binding, self.lease_duration) = (promises.clone(), promises, lasts);
+    pub fn restore(&mut self, promises: WitnessPromises, lease_duration: Micros) {
+        self.reported = promises.clone();
+        self.binding = promises;
+        self.lease_duration = lease_duration;
     }
 }
 
@@ -124,7 +126,7 @@ impl AgentMachine {
         // A commit can bypass the block, for example by lowering `synchronous_commit`. The hard RPO
         // then cannot be promised until a witness has that commit.
         if self.may_acknowledge()
-            || self.is_assigned_primary() && self.local.can_commits_skip_standbys()
+            || (self.is_assigned_primary() && self.local.can_commits_skip_standbys())
         {
             self.promised.last_possible_commit_at = self.facts.now;
         }
@@ -136,16 +138,18 @@ impl AgentMachine {
     }
 
     pub(super) fn note_flushes(&mut self, asked: ClockReading, seen: &ServerSnapshot) {
-        let (promised, epoch) = (&mut self.promised, self.agent_state.led);
+        let promised = &mut self.promised;
+        let epoch = self.agent_state.led;
         if std::mem::replace(&mut promised.epoch, epoch) != epoch {
-            (promised.poll_flushes, promised.test_commit_flushes) = Default::default();
+            promised.poll_flushes = StandbyFlushTracker::default();
+            promised.test_commit_flushes = StandbyFlushTracker::default();
         }
         if seen.in_recovery || seen.position.epoch != epoch {
             return;
         }
         promised.poll_flushes.add_mark(asked, seen.position.end);
         if let Some((sent, _)) =
-            promised.pending_test_commit.take_if(|(_, over)| !asked.is_before(*over))
+            promised.pending_test_commit.take_if(|(_, ended_at)| !asked.is_before(*ended_at))
         {
             promised.test_commit_flushes.add_mark(sent, seen.position.end);
         }
@@ -161,7 +165,9 @@ impl AgentMachine {
         if let Some(session) = held {
             self.promised.lease_duration = session.expiry_if_renewed.since(now);
         }
-        if held.is_some_and(|it| it.are_promises_settled) || leaves_out(Mutant::WitnessesBind) {
+        if held.is_some_and(|session| session.are_promises_settled)
+            || leaves_out(Mutant::WitnessesBind)
+        {
             self.promised.binding.clone_from(&self.promised.reported);
         }
         if !self.needs_quorum_confirmation() || self.agent_state.latched {
@@ -179,50 +185,60 @@ impl AgentMachine {
             self.lease.write_permission.record_quorum_confirmation(sent, set, false);
         }
         let Some(FailsafePromise { witnesses, .. }) = &binding.hold else { return };
-        let right = &mut self.lease.write_permission;
-        let from = match witnesses.len() {
-            0 => Some(now).filter(|_| {
-                right.witnessed_until.is_none_or(|end| {
+        let permission = &mut self.lease.write_permission;
+        let confirmed_at = match witnesses.len() {
+            // Without witnesses, the primary confirms itself at regular intervals.
+            0 => {
+                let is_extension_due = permission.witnessed_until.is_none_or(|end| {
                     end.plus(SELF_CONFIRM_INTERVAL).is_before(now.plus(*lease_duration))
-                })
-            }),
+                });
+                is_extension_due.then_some(now)
+            }
             _ if leaves_out(Mutant::EachWitness) => {
                 test_commit_flushes.confirmed_by_quorum(witnesses, 1)
             }
-            all => test_commit_flushes.confirmed_by_quorum(witnesses, all),
+            witness_count => test_commit_flushes.confirmed_by_quorum(witnesses, witness_count),
         };
-        let ends = right.witnessed_until.into_iter().chain(from.map(|at| at.plus(*lease_duration)));
-        right.witnessed_until = ends.reduce(ClockReading::later);
+        if let Some(confirmed_at) = confirmed_at {
+            let new_end = confirmed_at.plus(*lease_duration);
+            permission.witnessed_until =
+                Some(permission.witnessed_until.map_or(new_end, |end| end.later(new_end)));
+        }
         self.warn_of_lagging_witnesses();
     }
 
     fn warn_of_lagging_witnesses(&mut self) {
-        let (PromiseTracker { binding, test_commit_flushes, lease_duration, .. }, now) =
-            (&self.promised, self.now());
-        let is_short = |end: Option<ClockReading>| {
+        let PromiseTracker { binding, test_commit_flushes, lease_duration, .. } = &self.promised;
+        let now = self.now();
+        let ends_soon = |end: Option<ClockReading>| {
             end.is_none_or(|end| end.since(now).0 < lease_duration.0 / 3)
         };
-        let all = binding
-            .hold
-            .iter()
-            .flat_map(|it| &it.witnesses)
-            .filter(|_| is_short(self.lease.write_permission.lease));
-        let late = all.filter(|name| {
-            is_short(test_commit_flushes.confirmed_by(name).map(|at| at.plus(*lease_duration)))
-        });
-        let late = Vec::from_iter(late.map(InstanceName::as_str)).join(", ");
-        if !std::mem::replace(&mut self.promised.has_warned, !late.is_empty()) && !late.is_empty() {
-            self.log(AgentNotice::WitnessesLate(late));
+        let mut late_witnesses = Vec::new();
+        if let Some(promise) = &binding.hold
+            && ends_soon(self.lease.write_permission.lease)
+        {
+            for witness in &promise.witnesses {
+                let confirmed_at = test_commit_flushes.confirmed_by(witness);
+                if ends_soon(confirmed_at.map(|at| at.plus(*lease_duration))) {
+                    late_witnesses.push(witness.as_str());
+                }
+            }
+        }
+        let names = late_witnesses.join(", ");
+        let is_any_late = !names.is_empty();
+        let had_warned = std::mem::replace(&mut self.promised.has_warned, is_any_late);
+        if is_any_late && !had_warned {
+            self.log(AgentNotice::WitnessesLate(names));
         }
     }
 
     /// Returns true if a lease renewal is late, so that the primary may need a quorum confirmation
     /// to keep accepting writes.
     pub(super) fn needs_quorum_confirmation(&self) -> bool {
-        let late = RENEWAL_LATE_AFTER.min(Micros(self.promised.lease_duration.0 / 3));
-        let left =
+        let late_after = RENEWAL_LATE_AFTER.min(Micros(self.promised.lease_duration.0 / 3));
+        let lease_left =
             self.lease.write_permission.lease.map_or(Micros(0), |until| until.since(self.now()));
-        self.is_primary() && left.saturating_add(late) <= self.promised.lease_duration
+        self.is_primary() && lease_left.saturating_add(late_after) <= self.promised.lease_duration
     }
 
     /// Returns the primary's set of synchronous standbys while commits are blocked for the hard
@@ -242,7 +258,7 @@ impl AgentMachine {
     /// while a lease renewal is late.
     pub(super) fn update_async_test_commits(&mut self) {
         let hold = self.promised.binding.hold.as_ref();
-        let is_useful = hold.is_some_and(|it| !it.witnesses.is_empty())
+        let is_useful = hold.is_some_and(|promise| !promise.witnesses.is_empty())
             || self.sync_set_while_blocked().is_some();
         let is_needed = is_useful && self.needs_quorum_confirmation();
         if std::mem::replace(&mut self.promised.is_making_test_commits, is_needed) != is_needed {
@@ -261,17 +277,18 @@ impl AgentMachine {
 
     /// Records the promises that the next lease renewal will report. They are binding from now on,
     /// in addition to the earlier ones.
-    pub(super) fn record_reported_promises(&mut self, named: &WitnessPromises) {
-        self.promised.binding = self.promised.binding.stricter_with(named);
-        self.promised.reported.clone_from(named);
+    pub(super) fn record_reported_promises(&mut self, promises: &WitnessPromises) {
+        self.promised.binding = self.promised.binding.stricter_with(promises);
+        self.promised.reported.clone_from(promises);
     }
 
     fn failsafe_promise_to_report(&self) -> Option<FailsafePromise> {
-        self.lease
-            .terms
-            .as_ref()
-            .filter(|terms| terms.holds && terms.mode == ReplicationMode::Lease)?;
-        if self.local.crashed || !self.is_primary() && !self.is_taking_over() {
+        let terms = self.lease.terms.as_ref()?;
+        let uses_witnesses = terms.holds && terms.mode == ReplicationMode::Lease;
+        if !uses_witnesses || self.local.crashed {
+            return None;
+        }
+        if !self.is_primary() && !self.is_taking_over() {
             return None;
         }
         // Keep the same witnesses while renewals are not being committed. The old witnesses would
@@ -279,10 +296,11 @@ impl AgentMachine {
         let instruction =
             self.instruction().filter(|_| self.is_primary() && !self.needs_quorum_confirmation());
         let Some(instruction) = instruction else { return self.promised.reported.hold.clone() };
-        let (heirs, run) = (|| instruction.spec.successors(self.me()), self.facts.fencer.run);
-        let witnesses = self.caught_up_standbys(heirs(), self.local.poll_started_at);
-        (!witnesses.is_empty() || heirs().next().is_none())
-            .then_some(FailsafePromise { witnesses, run })
+        let successors = || instruction.spec.successors(self.me());
+        let witnesses = self.caught_up_standbys(successors(), self.local.poll_started_at);
+        // A promise may lack witnesses only if no other instance could become the primary.
+        let may_promise = !witnesses.is_empty() || successors().next().is_none();
+        may_promise.then_some(FailsafePromise { witnesses, run: self.facts.fencer.run })
     }
 
     /// Returns those of the given standbys whose replication lag at `at` was small enough for them
@@ -296,7 +314,9 @@ impl AgentMachine {
             self.promised.poll_flushes.confirmed_by(name).filter(|_| self.has_current_flush_data())
         };
         names
-            .filter(|name| confirmed(name).is_some_and(|it| at.since(it) <= MAX_WITNESS_LAG))
+            .filter(|name| {
+                confirmed(name).is_some_and(|flushed_at| at.since(flushed_at) <= MAX_WITNESS_LAG)
+            })
             .cloned()
             .collect()
     }
@@ -325,19 +345,20 @@ impl AgentMachine {
         {
             return None;
         }
-        let exposed = match self.may_acknowledge() {
+        let commits_possible_until = match self.may_acknowledge() {
             true => self.fencer_deadline()?,
             false => self.promised.last_possible_commit_at,
         };
-        let (copies, remote) =
-            (&self.promised.poll_flushes, || instruction.spec.remote_successors(self.me()));
-        let mut witnesses =
-            self.caught_up_standbys(remote(), copies.confirmed_by_quorum(remote(), 1)?);
+        let flushes = &self.promised.poll_flushes;
+        let remote_standbys = || instruction.spec.remote_successors(self.me());
+        let newest_remote_flush = flushes.confirmed_by_quorum(remote_standbys(), 1)?;
+        let mut witnesses = self.caught_up_standbys(remote_standbys(), newest_remote_flush);
         // The RPO deadline leaves time for the fencer to kill the server. If commits are already
         // blocked, no such time is needed, so add it back.
         let budget = if self.may_acknowledge() { Micros(0) } else { self.fence_budget() };
         witnesses.retain(|name| {
-            !self.rpo_deadline(copies.confirmed_by(name), ms).plus(budget).is_before(exposed)
+            let within_rpo_until = self.rpo_deadline(flushes.confirmed_by(name), ms).plus(budget);
+            !within_rpo_until.is_before(commits_possible_until)
                 || leaves_out(Mutant::RpoNamedWhenKept)
         });
         (!witnesses.is_empty()).then_some(RpoPromise { ms, witnesses })
@@ -365,16 +386,13 @@ impl AgentMachine {
     /// Returns the latest fencer deadline allowed by the binding RPO promise, which every witness
     /// must meet. Returns `None` if no such promise is binding.
     fn promised_rpo_deadline(&self) -> Option<ClockReading> {
-        let RpoPromise { ms, witnesses } = self
-            .promised
-            .binding
-            .rpo
-            .as_ref()
-            .filter(|_| !leaves_out(Mutant::RpoOutlastsPolicy))?;
-        Some(self.rpo_deadline(
-            self.promised.poll_flushes.confirmed_by_quorum(witnesses, witnesses.len()),
-            *ms,
-        ))
+        let RpoPromise { ms, witnesses } = self.promised.binding.rpo.as_ref()?;
+        if leaves_out(Mutant::RpoOutlastsPolicy) {
+            return None;
+        }
+        let confirmed_by_all =
+            self.promised.poll_flushes.confirmed_by_quorum(witnesses, witnesses.len());
+        Some(self.rpo_deadline(confirmed_by_all, *ms))
     }
 
     /// Returns the latest fencer deadline allowed by the policy's hard RPO, which only the most
@@ -389,8 +407,8 @@ impl AgentMachine {
     /// does not get the server killed, but an earlier promise still applies.
     fn enforced_rpo_deadline(&self) -> Option<ClockReading> {
         let is_paused = self.lease.terms.as_ref().is_some_and(|terms| terms.is_paused);
-        let declared = self.policy_rpo_deadline().filter(|_| !is_paused);
-        self.promised_rpo_deadline().into_iter().chain(declared).reduce(ClockReading::earlier)
+        let policy_deadline = self.policy_rpo_deadline().filter(|_| !is_paused);
+        earliest(self.promised_rpo_deadline(), policy_deadline)
     }
 
     /// Returns true if the fencer must keep a deadline in order to enforce a hard RPO.
@@ -406,12 +424,14 @@ impl AgentMachine {
     pub(super) fn limit_to_rpo(&self, until: Option<ClockReading>) -> Option<ClockReading> {
         // The limit applies only after the first commit of the epoch, because commits cannot be
         // blocked before that one has returned.
-        let is_exposed = self.may_acknowledge()
+        let may_have_client_commits = self.may_acknowledge()
             && self.local.written_epoch >= self.agent_state.led
             && !leaves_out(Mutant::DeadlineWithinRpo);
-        let Some(cap) = self.enforced_rpo_deadline().filter(|_| is_exposed) else { return until };
+        let Some(cap) = self.enforced_rpo_deadline().filter(|_| may_have_client_commits) else {
+            return until;
+        };
         match self.facts.fencer.deadline {
-            Some(stands) => Some(until?.earlier(cap.later(stands))),
+            Some(current) => Some(until?.earlier(cap.later(current))),
             // The fencer has no deadline, as after a maintenance pause. Leave the first deadline
             // unlimited, so that there is time to block commits.
             None => until,
@@ -421,27 +441,11 @@ impl AgentMachine {
     /// Decides whether commits must be blocked to stay within the hard RPO, aborts a step that
     /// would delay the blocking, and updates the health condition that reports it.
     pub(super) fn update_rpo_lag(&mut self) {
-        let (now, caps) = (
-            self.now(),
-            self.promised_rpo_deadline().into_iter().chain(self.policy_rpo_deadline()),
-        );
-        let is_armed_within =
-            |cap: ClockReading| self.fencer_deadline().is_some_and(|it| !cap.is_before(it));
-        self.view.rpo_lag = match caps
-            .reduce(ClockReading::earlier)
-            .filter(|_| self.is_assigned_primary())
-        {
-            None => RpoLag::Within,
-            Some(cap) if cap.since(now) <= COMMIT_BLOCK_LEAD => RpoLag::Over,
-            Some(cap) if cap.since(now) <= COMMIT_BLOCK_LEAD.saturating_add(UNBLOCK_MARGIN) => {
-                RpoLag::Near
-            }
-            Some(_) if self.enforced_rpo_deadline().is_none_or(is_armed_within) => RpoLag::Within,
-            Some(_) => RpoLag::Near,
-        };
-        let is_exposed = self.may_acknowledge() && self.local.written_epoch >= self.agent_state.led;
+        self.view.rpo_lag = self.current_rpo_lag();
+        let may_have_client_commits =
+            self.may_acknowledge() && self.local.written_epoch >= self.agent_state.led;
         if self.view.rpo_lag == RpoLag::Over
-            && is_exposed
+            && may_have_client_commits
             && matches!(self.running_step(), Some((_, AgentStep::SetNames(_))))
         {
             self.interrupt_step();
@@ -449,10 +453,11 @@ impl AgentMachine {
         }
         // Consider the promised RPO too, because it stays binding for a short time after it has
         // been removed from the policy.
-        let declared_ms = self.lease.terms.as_ref().and_then(|it| Some(it.hard_rpo.as_ref()?.ms));
-        let promised_ms = self.promised.binding.rpo.as_ref().map(|it| it.ms);
+        let policy_rpo = self.lease.terms.as_ref().and_then(|terms| terms.hard_rpo.as_ref());
+        let policy_ms = policy_rpo.map(|rpo| rpo.ms);
+        let promised_ms = self.promised.binding.rpo.as_ref().map(|promise| promise.ms);
         let detail = self.local.are_commits_blocked.then(|| {
-            let limit = match declared_ms.into_iter().chain(promised_ms).min() {
+            let limit = match policy_ms.into_iter().chain(promised_ms).min() {
                 Some(ms) => format!("rpo_ms = {ms}"),
                 None => "the former rpo_ms".to_owned(),
             };
@@ -463,4 +468,30 @@ impl AgentMachine {
         });
         self.set_condition(ConditionKind::RpoBlocks, detail);
     }
+
+    /// Returns how close the primary is to the earlier of the promised and the policy's RPO
+    /// deadlines.
+    fn current_rpo_lag(&self) -> RpoLag {
+        let now = self.now();
+        let deadline = earliest(self.promised_rpo_deadline(), self.policy_rpo_deadline());
+        let Some(deadline) = deadline.filter(|_| self.is_assigned_primary()) else {
+            return RpoLag::Within;
+        };
+        let time_left = deadline.since(now);
+        if time_left <= COMMIT_BLOCK_LEAD {
+            return RpoLag::Over;
+        }
+        if time_left <= COMMIT_BLOCK_LEAD.saturating_add(UNBLOCK_MARGIN) {
+            return RpoLag::Near;
+        }
+        let Some(enforced) = self.enforced_rpo_deadline() else { return RpoLag::Within };
+        let would_fencer_kill_in_time =
+            self.fencer_deadline().is_some_and(|kill_at| !enforced.is_before(kill_at));
+        if would_fencer_kill_in_time { RpoLag::Within } else { RpoLag::Near }
+    }
+}
+
+/// Returns the earlier of two optional deadlines, or `None` if neither is set.
+fn earliest(first: Option<ClockReading>, second: Option<ClockReading>) -> Option<ClockReading> {
+    first.into_iter().chain(second).reduce(ClockReading::earlier)
 }

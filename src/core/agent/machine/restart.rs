@@ -35,7 +35,8 @@ pub(super) struct FailsafeRecordWrites {
 
 impl AgentMachine {
     fn server_run(&self) -> Option<ServerRun> {
-        let (fencer, epoch) = (&self.facts.fencer, self.agent_state.led);
+        let fencer = &self.facts.fencer;
+        let epoch = self.agent_state.led;
         let is_known = self.local.running
             && self.agent_state.directive_number().epoch == epoch
             && fencer.run != Nonce(0);
@@ -110,36 +111,41 @@ impl AgentMachine {
     pub(super) fn update_record(&mut self) -> bool {
         let has_waited = self.is_time_reached(self.failsafe_record_writes.rewrite_at);
         let may_try = has_waited || !self.failsafe_record_writes.has_failed;
-        let desired =
-            match (self.hold_record(), self.failsafe_record_writes.covered_after_failure.is_some())
+        let is_disk_uncertain = self.failsafe_record_writes.covered_after_failure.is_some();
+        let new_record = if is_disk_uncertain {
+            if !may_try {
+                return false;
+            }
+            // After a failed write, remove the record. Having no record is always safe, and the
+            // removal needs no additional disk space.
+            None
+        } else if let Some(stored) = self.hold_record() {
+            let desired = self.desired_record();
+            if let Some(desired) = &desired
+                && !self.is_record_rewrite_due(stored, desired, has_waited)
             {
-                // After a failed write, remove the record. Having no record is always safe, and the
-                // removal needs no additional disk space.
-                (_, true) if may_try => None,
-                (_, true) => return false,
-                (Some(stored), false) => match self.desired_record() {
-                    Some(desired) if !self.is_record_rewrite_due(stored, &desired, has_waited) => {
-                        return false;
-                    }
-                    desired => desired,
-                },
-                // Delay the first write until the new primary accepts clients and its promotion is
-                // recorded, so that the write does not slow down the failover.
-                (None, false)
-                    if self.local.is_serving_primary()
-                        && self.view.promoted_epoch == self.agent_state.led =>
-                {
-                    let Some(desired) = self.desired_record().filter(|_| may_try) else {
-                        return false;
-                    };
-                    Some(desired)
-                }
-                (None, false) => return false,
-            };
-        self.failsafe_record_writes.has_failed =
-            self.failsafe_record_writes.covered_after_failure.is_some();
+                return false;
+            }
+            desired
+        } else {
+            // Delay the first write until the new primary accepts clients and its promotion is
+            // recorded, so that the write does not slow down the failover.
+            let is_promotion_complete =
+                self.local.is_serving_primary() && self.view.promoted_epoch == self.agent_state.led;
+            if !is_promotion_complete {
+                return false;
+            }
+            let desired = self.desired_record();
+            if desired.is_none() || !may_try {
+                return false;
+            }
+            desired
+        };
+        self.failsafe_record_writes.has_failed = is_disk_uncertain;
         self.failsafe_record_writes.rewrite_at = Some(self.now().plus(MIN_REWRITE_INTERVAL));
-        self.change_state(StateWriteReason::HoldRecord, |book| book.hold = desired.map(Box::new));
+        self.change_state(StateWriteReason::HoldRecord, |state| {
+            state.hold = new_record.map(Box::new)
+        });
         true
     }
 
@@ -150,10 +156,16 @@ impl AgentMachine {
         has_waited: bool,
     ) -> bool {
         let may_be_used = self.needs_quorum_confirmation() || self.is_stopping();
-        !stored.obligations.implies(&desired.obligations)
-            || (&stored.terms, stored.lease_ttl_ms) != (&desired.terms, desired.lease_ttl_ms)
-            || stored.obligations != desired.obligations && (has_waited || may_be_used)
-            || stored.renewed_at != desired.renewed_at && may_be_used
+        let lacks_obligation = !stored.obligations.implies(&desired.obligations);
+        let have_terms_changed =
+            stored.terms != desired.terms || stored.lease_ttl_ms != desired.lease_ttl_ms;
+        if lacks_obligation || have_terms_changed {
+            return true;
+        }
+        // The stored record is safe, but may stop the primary sooner than necessary.
+        let is_too_strict = stored.obligations != desired.obligations;
+        let has_old_renewal = stored.renewed_at != desired.renewed_at;
+        (is_too_strict && (has_waited || may_be_used)) || (has_old_renewal && may_be_used)
     }
 
     /// Clears the uncertainty left by a failed write, because the agent state file now matches the
@@ -166,8 +178,8 @@ impl AgentMachine {
     /// old or the new record.
     pub(super) fn mark_record_uncertain(&mut self) {
         let limit = self.lease.reported_failsafe_limit();
-        let named = RenewalObligations { promises: self.promised.reported.clone(), limit };
+        let reported = RenewalObligations { promises: self.promised.reported.clone(), limit };
         self.failsafe_record_writes.covered_after_failure =
-            Some(named).filter(|_| !leaves_out(Mutant::FailedWriteMayLand));
+            Some(reported).filter(|_| !leaves_out(Mutant::FailedWriteMayLand));
     }
 }

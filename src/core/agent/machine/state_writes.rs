@@ -99,13 +99,13 @@ impl AgentMachine {
                 self.view.is_start_accepted = self.agent_state.boot > 0;
                 self.adopt_grant(mark);
             }
-            StateWriteReason::Directive(instruction, taken) => {
+            StateWriteReason::Directive(instruction, outcome) => {
                 // Drop a postponed instruction that is not newer than this one. Retrying it later
                 // would undo this one.
-                self.state_writes
-                    .postponed_instruction
-                    .take_if(|it| it.directive.number() <= instruction.directive.number());
-                self.apply_instruction(instruction, taken);
+                self.state_writes.postponed_instruction.take_if(|postponed| {
+                    postponed.directive.number() <= instruction.directive.number()
+                });
+                self.apply_instruction(instruction, outcome);
             }
             StateWriteReason::Promise(step) => {
                 self.log(AgentNotice::PromiseStored(step));
@@ -120,10 +120,10 @@ impl AgentMachine {
     }
 
     fn on_store_failed(&mut self, purpose: StateWriteReason, error: String) {
-        let later = Some(self.now().plus(RETRY_DELAY));
-        self.state_writes.retry_at = later;
+        let retry_at = Some(self.now().plus(RETRY_DELAY));
+        self.state_writes.retry_at = retry_at;
         if matches!(purpose, StateWriteReason::Promise(_) | StateWriteReason::Lead) {
-            self.work.next_step_at = later;
+            self.work.next_step_at = retry_at;
         }
         let consequence = match purpose {
             StateWriteReason::Directive(instruction, _) => {
@@ -202,16 +202,16 @@ impl AgentMachine {
         }
         if let Some(instruction) = self.state_writes.postponed_instruction.take() {
             self.on_instruction(instruction);
-        } else if let Some(set) =
-            self.view.covered_sync_set.filter(|set| self.agent_state.awaits_sync_set_coverage(*set))
+        } else if let Some(set) = self.view.covered_sync_set
+            && self.agent_state.awaits_sync_set_coverage(set)
         {
             self.change_state(StateWriteReason::Certify, |agent_state| {
                 agent_state.record_sync_set_covered(set)
             });
         } else if self.agent_state.latched && self.holds_lease() {
             self.change_state(StateWriteReason::Certify, AgentState::record_renewal_committed);
-        } else if let Some(held_on) =
-            self.failsafe_host_to_record().filter(|it| *it != self.agent_state.held_on)
+        } else if let Some(held_on) = self.failsafe_host_to_record()
+            && held_on != self.agent_state.held_on
         {
             self.change_state(StateWriteReason::Host, |agent_state| agent_state.held_on = held_on);
         } else {
@@ -223,12 +223,8 @@ impl AgentMachine {
     /// Kills the primary if a postponed instruction requires it to stop. Another instance may be
     /// about to be promoted, so this cannot wait for the state file to become writable.
     fn kill_superseded_primary(&mut self) {
-        let order = self
-            .state_writes
-            .postponed_instruction
-            .as_ref()
-            .map(|instruction| &instruction.directive.order);
-        if order.is_some_and(requires_killing_primary)
+        let Some(postponed) = &self.state_writes.postponed_instruction else { return };
+        if requires_killing_primary(&postponed.directive.order)
             && self.is_assigned_primary()
             && self.local.running
         {

@@ -41,7 +41,7 @@ const UPSTREAM_REACHABLE_WITHIN_MS: u64 = 1_000;
 /// agent treats this as a crash loop.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
 /// Number of consecutive failures of a start step (for example, because the port is in use) after
-/// which the agent raises the `are_starts_failing` condition. Fewer failures may only mean that the
+/// which the agent raises the `StartsFail` condition. Fewer failures may only mean that the
 /// start came too early.
 const START_ERROR_THRESHOLD: u32 = 10;
 /// Delay before each further start in a crash loop. Starts are expensive, because after a crash
@@ -65,7 +65,7 @@ pub(super) struct StepExecution {
     /// Number of consecutive starts in which the server exited by itself before it answered a
     /// query.
     failed_start_count: u32,
-    /// True if the `are_starts_failing` condition was raised because the start step failed, rather
+    /// True if the `StartsFail` condition was raised because the start step failed, rather
     /// than because the server kept exiting.
     is_start_step_failing: bool,
     /// True if the last server exited without a clean shutdown.
@@ -124,9 +124,11 @@ impl AgentMachine {
     }
 
     fn choose_step(&mut self) -> AgentStep {
-        let (agent_state, local, now) = (&self.agent_state, &self.local, self.now());
-        let (world, directive_age) =
-            (&local.snapshot(&self.view, now), now.since(self.work.directive_received_at));
+        let agent_state = &self.agent_state;
+        let local = &self.local;
+        let now = self.now();
+        let world = &local.snapshot(&self.view, now);
+        let directive_age = now.since(self.work.directive_received_at);
         let step = StepInputs {
             agent_state,
             local,
@@ -152,13 +154,13 @@ impl AgentMachine {
     /// appear to be up to date.
     fn update_relay_choice(&mut self) {
         let is_reachable = self.facts.upstream_answered_ms.is_some_and(|ms| ms < STREAM_SILENT_MS);
-        let instruction = self
-            .instruction()
-            .filter(|_| is_reachable)
-            .and_then(|it| it.relays.get(self.me()).cloned());
-        let (local, now) = (&mut self.local, self.facts.now);
-        let is_streamless = local.is_streamless(now);
-        local.relay.update(instruction, local.running, is_streamless, now);
+        let assigned_relay = match self.instruction() {
+            Some(instruction) if is_reachable => instruction.relays.get(self.me()).cloned(),
+            _ => None,
+        };
+        let now = self.facts.now;
+        let is_streamless = self.local.is_streamless(now);
+        self.local.relay.update(assigned_relay, self.local.running, is_streamless, now);
     }
 
     fn dispatch_step(&mut self, step: AgentStep) {
@@ -174,18 +176,18 @@ impl AgentMachine {
             AgentStep::Pledge(ref promise) if self.local.engine == EngineKind::Driver => {
                 let promise = Some(promise.clone());
                 self.view.committed_fence_ack = None;
-                self.change_state(StateWriteReason::Promise(step), |book| book.promise = promise);
+                self.change_state(StateWriteReason::Promise(step), |state| state.promise = promise);
             }
             AgentStep::Pledge(ref promise) => {
                 let promise = promise.clone();
-                self.change_state(StateWriteReason::Promise(step), |book| {
-                    _ = book.record_promise(promise)
+                self.change_state(StateWriteReason::Promise(step), |state| {
+                    _ = state.record_promise(promise)
                 });
             }
             AgentStep::SendReceipt => self.send_receipt(),
             AgentStep::NoteLead(epoch) => {
                 self.work.promote_calls = PromoteCalls::for_epoch(epoch);
-                self.change_state(StateWriteReason::Lead, |book| book.led = epoch);
+                self.change_state(StateWriteReason::Lead, |state| state.led = epoch);
             }
             // Forget that this set of synchronous standbys was configured. The next step then sets
             // `synchronous_standby_names` again, and returns once the setting is in effect.
@@ -212,11 +214,11 @@ impl AgentMachine {
         // When the same promotion is reported again, repeat the LSN of the first report, even
         // though the WAL has grown since.
         let switch = match self.outbox.pending_request(RequestTopic::Promoted) {
-            Some(AgentLogRequest::Promoted { epoch: of, timeline: on, switch })
-                if (*of, *on) == (epoch, timeline) =>
-            {
-                *switch
-            }
+            Some(AgentLogRequest::Promoted {
+                epoch: sent_epoch,
+                timeline: sent_timeline,
+                switch,
+            }) if *sent_epoch == epoch && *sent_timeline == timeline => *switch,
             _ => at.end,
         };
         self.send_request(
@@ -335,7 +337,8 @@ impl AgentMachine {
 
     fn handle_step_success(&mut self, step: AgentStep, done: StepResult) {
         self.log(AgentNotice::StepDone(step.clone()));
-        (self.work.failure_count, self.work.may_be_promoted) = (0, false);
+        self.work.failure_count = 0;
+        self.work.may_be_promoted = false;
         self.local.problem.clear();
         if step.starts_server() && std::mem::take(&mut self.work.is_start_step_failing) {
             self.set_condition(ConditionKind::StartsFail, None);
@@ -369,7 +372,8 @@ impl AgentMachine {
             _ if count > MAX_FAST_RETRIES => SLOW_RETRY_INTERVAL,
             _ => RETRY_DELAY,
         };
-        (self.work.failure_count, self.work.next_step_at) = (count, Some(self.now().plus(pause)));
+        self.work.failure_count = count;
+        self.work.next_step_at = Some(self.now().plus(pause));
         if step.starts_server() && count >= START_ERROR_THRESHOLD {
             self.work.is_start_step_failing = true;
             self.set_condition(ConditionKind::StartsFail, Some(error.clone()));
@@ -387,9 +391,9 @@ impl AgentMachine {
         // Delay the restart by one tick. An agent that leaves idle polling renews its lease
         // immediately, so it could restart the primary before the Raft leader has checked on the
         // service. Clients would then wait for crash recovery instead of a failover.
-        let may_rest =
+        let uses_idle_polling =
             self.instruction().is_some_and(|instruction| instruction.idle_polling_interval_ms > 0);
-        if (may_rest || self.local.engine == EngineKind::Exec)
+        if (uses_idle_polling || self.local.engine == EngineKind::Exec)
             && self.is_assigned_primary()
             && self.local.last_poll.is_some()
         {
@@ -417,14 +421,19 @@ impl AgentMachine {
     /// A running step keeps the names that it began with, so the change waits until that step ends.
     /// A step that waits for standbys under their former names is aborted.
     pub(super) fn rename_streams(&mut self) {
-        let (was, now) = (&self.work.stream_names, &self.agent_state.stream_names);
-        if was == now {
+        let old_names = &self.work.stream_names;
+        let new_names = &self.agent_state.stream_names;
+        if old_names == new_names {
             return;
         }
-        let differs = |instance: &InstanceName| was.name_of(instance) != now.name_of(instance);
-        let is_member = matches!(self.order(), Some(DesiredRole::Lead { set }) if set.members.iter().any(differs));
-        let is_own_name = differs(self.me());
-        if is_member
+        let is_renamed =
+            |instance: &InstanceName| old_names.name_of(instance) != new_names.name_of(instance);
+        let is_sync_standby_renamed = match self.order() {
+            Some(DesiredRole::Lead { set }) => set.members.iter().any(is_renamed),
+            _ => false,
+        };
+        let is_self_renamed = is_renamed(self.me());
+        if is_sync_standby_renamed
             && matches!(
                 self.running_step(),
                 Some((_, AgentStep::SetNames(_) | AgentStep::WriteEpoch(_)))
@@ -433,7 +442,7 @@ impl AgentMachine {
             self.interrupt_step();
         }
         if self.work.running_step.is_none() {
-            self.local.record_streams_renamed(is_own_name, is_member);
+            self.local.record_streams_renamed(is_self_renamed, is_sync_standby_renamed);
             self.work.stream_names = self.agent_state.stream_names.clone();
         }
     }
@@ -441,9 +450,9 @@ impl AgentMachine {
     /// Starts or cancels the checkpoint that prepares the primary for an announced switchover. The
     /// checkpoint runs concurrently with steps, so that it never delays a change of role.
     pub(super) fn update_switchover_checkpoint(&mut self) {
-        let instruction =
+        let switchover =
             self.instruction().and_then(|instruction| instruction.switchover_to_prepare);
-        if self.local.record_switchover_announcement(instruction, self.facts.now) {
+        if self.local.record_switchover_announcement(switchover, self.facts.now) {
             self.outbox.report_now();
         }
         // Skip the checkpoint on a full disk, where it would crash the server.
@@ -465,16 +474,18 @@ impl AgentMachine {
     /// with standbys keeps its fencer. The agent also does not restart during a host shutdown,
     /// because it would forget that the host is shutting down.
     pub fn may_replace_fencer(&self) -> bool {
-        self.host_shutdown_action().is_none()
-            && self.instruction().is_some_and(|instruction| {
-                matches!(
-                    instruction.maintenance_task.or(self.stopped_for_maintenance()),
-                    Some((_, MaintenanceKind::Restart { .. }))
-                ) && instruction.fence.is_none()
-                    && (instruction.upstream().is_some()
-                        || instruction.spec.instances.len() == 1
-                        || leaves_out(Mutant::PrimaryKeepsFencer))
-            })
+        if self.host_shutdown_action().is_some() {
+            return false;
+        }
+        let Some(instruction) = self.instruction() else { return false };
+        let task = instruction.maintenance_task.or(self.stopped_for_maintenance());
+        let is_restarting = matches!(task, Some((_, MaintenanceKind::Restart { .. })));
+        if !is_restarting || instruction.fence.is_some() {
+            return false;
+        }
+        instruction.upstream().is_some()
+            || instruction.spec.instances.len() == 1
+            || leaves_out(Mutant::PrimaryKeepsFencer)
     }
 
     /// Reloads the server's configuration if an operator has requested it. If the server is down,
