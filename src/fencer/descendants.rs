@@ -3,7 +3,8 @@
 //!
 //! The caller repeats this until none are left. It finds every process only while the root process
 //! is alive and adopts orphans (`PR_SET_CHILD_SUBREAPER`), and a process that forks faster than the
-//! scan can still escape. The result therefore counts only as [`crate::receipt::Proof::Weak`], and
+//! scan can still escape. The result therefore counts only as
+//! [`crate::receipt::TerminationProof::Weak`], and
 //! a PID namespace is preferred.
 
 use std::collections::BTreeMap;

@@ -37,7 +37,7 @@
 //! - Fencer access control (F5): the fencer obeys only the newest agent, and never a process inside
 //!   the namespace ([`wire`]).
 //! - Verified process termination (F6): init reports that no process remains only when `kill(-1)`
-//!   finds no process and `waitpid` finds no child ([`receipt::Proof`]). In a container, the
+//!   finds no process and `waitpid` finds no child ([`receipt::TerminationProof`]). In a container, the
 //!   supervisor makes that `kill` call.
 //! - Inherited fencer lock (F7): in a container, the release of an inherited lock proves that the
 //!   previous fencer has ended (`container::succession`).

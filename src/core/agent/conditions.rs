@@ -343,7 +343,8 @@ impl InstanceConditions {
                  unreplicated writes with on_too_few_sync = \"degrade\""
             ),
             CommitWaitCause::Lock(holder) => format!(
-                "{TEST_COMMIT_LOCKED_PREFIX} of {holder}: end that transaction; other writes may still succeed"
+                "{TEST_COMMIT_LOCKED_PREFIX} of {holder}: end that transaction; other writes may \
+                 still succeed"
             ),
             CommitWaitCause::Disk(event) => {
                 format!("commits wait for the disk (wait event {event}): check the storage")

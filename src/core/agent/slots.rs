@@ -1,11 +1,11 @@
 //! Works out which physical replication slots an instance must create or drop.
 //!
-//! | Slot | On a primary | On a standby |
-//! |---|---|---|
-//! | For a declared instance | Kept, and retains WAL even while that instance is down. | Kept, but retains no WAL. |
-//! | For a declared instance, but invalidated | Recreated, because it retains nothing and some PostgreSQL versions never accept it again. | The same. |
-//! | For a removed instance | Dropped once it is inactive. | The same. |
-//! | Any other slot that a user created | Left alone. | Left alone. |
+//! - The slot of a declared instance is kept. On a primary it retains WAL even while that instance
+//!   is down. On a standby it retains no WAL.
+//! - An invalidated slot of a declared instance is recreated, because it retains nothing and some
+//!   PostgreSQL versions never accept it again.
+//! - The slot of a removed instance is dropped once it is inactive.
+//! - Any other slot that a user created is left alone.
 //!
 //! [`super::retention`] limits how much WAL the slots may retain.
 //!

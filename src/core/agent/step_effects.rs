@@ -118,7 +118,8 @@ impl LocalInstanceState {
         ) {
             self.sync_mismatch_since = None;
         }
-        (self.rebuilding, self.stopping) = (false, false);
+        self.rebuilding = false;
+        self.stopping = false;
         self.activity.clear();
     }
 
@@ -159,7 +160,8 @@ impl LocalInstanceState {
             self.mark_upstream_unknown();
         }
         if is_member {
-            (self.loaded_sync_set, self.sync_set_in_effect) = (None, None);
+            self.loaded_sync_set = None;
+            self.sync_set_in_effect = None;
         }
     }
 
@@ -167,27 +169,42 @@ impl LocalInstanceState {
     /// run. `proven` is true if the kernel confirmed that no process is left. `in_order` is true if
     /// an operator shut the server down cleanly.
     pub fn record_server_ended(&mut self, proven: bool, in_order: bool) {
-        (self.running, self.stopping, self.accepts_clients) = (false, false, false);
-        (self.had_clients_at_takeover, self.is_access_uncertain, self.allows_login_only) =
-            (false, false, false);
-        (self.crashed, self.are_clients_locked_out) = (false, true);
-        (self.has_accepted_clients, self.are_commits_blocked) = (false, false);
-        (self.last_poll, self.logins_failing_since, self.last_test_commit) = (None, None, None);
-        (self.loaded_sync_set, self.sync_set_in_effect, self.replayed_end) = (None, None, None);
-        (self.login_probe, self.not_streaming_since, self.upstream_checks) =
-            (LoginProbeResult::Unknown, None, UpstreamProbes::default());
-        (self.announced_switchover, self.prepared_switchover) = (None, None);
-        (self.has_slots, self.are_settings_too_low, self.write_gates_epoch) =
-            (false, false, Epoch::NONE);
-        (self.lowered_sessions, self.refused_overrides) = (LoweredSessionScan::default(), None);
+        self.running = false;
+        self.stopping = false;
+        self.accepts_clients = false;
+        self.had_clients_at_takeover = false;
+        self.is_access_uncertain = false;
+        self.allows_login_only = false;
+        self.crashed = false;
+        self.are_clients_locked_out = true;
+        self.has_accepted_clients = false;
+        self.are_commits_blocked = false;
+        self.last_poll = None;
+        self.logins_failing_since = None;
+        self.last_test_commit = None;
+        self.loaded_sync_set = None;
+        self.sync_set_in_effect = None;
+        self.replayed_end = None;
+        self.login_probe = LoginProbeResult::Unknown;
+        self.not_streaming_since = None;
+        self.upstream_checks = UpstreamProbes::default();
+        self.announced_switchover = None;
+        self.prepared_switchover = None;
+        self.has_slots = false;
+        self.are_settings_too_low = false;
+        self.write_gates_epoch = Epoch::NONE;
+        self.lowered_sessions = LoweredSessionScan::default();
+        self.refused_overrides = None;
         self.conditions.clear_server_conditions();
         self.is_exit_proven = proven;
         self.was_stopped_by_operator = in_order;
         self.was_shut_down_cleanly = false;
-        (self.stopped_wal_end, self.upstream_wal_end, self.rejecting_clients_since) =
-            (None, Lsn(0), None);
+        self.stopped_wal_end = None;
+        self.upstream_wal_end = Lsn(0);
+        self.rejecting_clients_since = None;
         if self.engine != EngineKind::Postgres {
-            (self.history, self.is_unhealthy) = (None, false);
+            self.history = None;
+            self.is_unhealthy = false;
             self.record_detached_on_disk();
         }
     }
@@ -211,7 +228,8 @@ impl LocalInstanceState {
     /// agent takeover rule, E2). Clients may already be connected.
     pub fn record_server_adopted(&mut self) {
         self.record_server_started(0);
-        (self.are_clients_locked_out, self.has_accepted_clients) = (false, true);
+        self.are_clients_locked_out = false;
+        self.has_accepted_clients = true;
     }
 
     /// Records that the server was started as a standby of `upstream`, or without an upstream if
@@ -269,7 +287,8 @@ impl LocalInstanceState {
         self.data = DataDirState::Present(StartupRole::Standby(None));
         // Removing the upstream from the configuration also removed the list of synchronous
         // standbys.
-        (self.replayed_end, self.loaded_sync_set) = (replayed, None);
+        self.replayed_end = replayed;
+        self.loaded_sync_set = None;
         self.written_epoch = self.written_epoch.max(replayed.map_or(Epoch::NONE, |end| end.epoch));
         if let Some((seen, _)) = &mut self.last_poll {
             seen.receiver = None;
@@ -290,11 +309,13 @@ impl LocalInstanceState {
     /// Records that the standby is now configured to stream from `upstream`.
     pub fn record_new_upstream(&mut self, upstream: InstanceName) {
         self.data = DataDirState::Present(StartupRole::Standby(Some(upstream)));
-        (self.replayed_end, self.not_streaming_since, self.upstream_checks) =
-            (None, None, UpstreamProbes::default());
+        self.replayed_end = None;
+        self.not_streaming_since = None;
+        self.upstream_checks = UpstreamProbes::default();
         // The list of synchronous standbys and the upstream's WAL end belonged to the previous
         // upstream.
-        (self.loaded_sync_set, self.upstream_wal_end) = (None, Lsn(0));
+        self.loaded_sync_set = None;
+        self.upstream_wal_end = Lsn(0);
         // The walreceiver seen in the last poll was connected to the previous upstream.
         if let Some((seen, _)) = &mut self.last_poll {
             seen.receiver = None;
@@ -312,7 +333,8 @@ impl LocalInstanceState {
         self.data_generation = generation;
         self.diverged = Some(false);
         self.data = DataDirState::Present(StartupRole::Standby(None));
-        (self.written_epoch, self.begun_epoch) = (Epoch::NONE, Epoch::NONE);
+        self.written_epoch = Epoch::NONE;
+        self.begun_epoch = Epoch::NONE;
     }
 
     /// Records that `synchronous_standby_names` was written and loaded for the set of synchronous
@@ -336,8 +358,9 @@ impl LocalInstanceState {
     /// Records that the promotion has ended recovery and begun `timeline`.
     pub fn record_promoted(&mut self, timeline: u32) {
         self.data = DataDirState::Present(StartupRole::Primary);
-        (self.replayed_end, self.history, self.has_accepted_clients) =
-            (None, None, !self.are_clients_locked_out);
+        self.replayed_end = None;
+        self.history = None;
+        self.has_accepted_clients = !self.are_clients_locked_out;
         if let Some((seen, _)) = &mut self.last_poll {
             seen.in_recovery = false;
             seen.position.timeline = timeline;
@@ -355,8 +378,9 @@ impl LocalInstanceState {
     /// Records that the server accepts client connections, except for the roles and databases in
     /// `refused`.
     pub fn record_clients_admitted(&mut self, refused: Vec<SyncCommitOverride>) {
-        (self.accepts_clients, self.is_access_uncertain, self.are_clients_locked_out) =
-            (true, false, false);
+        self.accepts_clients = true;
+        self.is_access_uncertain = false;
+        self.are_clients_locked_out = false;
         self.allows_login_only = false;
         self.refused_overrides = Some(refused);
     }
@@ -364,13 +388,15 @@ impl LocalInstanceState {
     /// Records that clients can log in to this standby, although it refuses their queries. A client
     /// with a list of hosts tries the next host only after a login.
     pub fn record_logins_allowed(&mut self) {
-        (self.allows_login_only, self.are_clients_locked_out) = (true, false);
+        self.allows_login_only = true;
+        self.are_clients_locked_out = false;
     }
 
     /// Records that the server rejects client connections, and that no client session is left.
     pub fn record_clients_rejected(&mut self) {
-        (self.accepts_clients, self.is_access_uncertain, self.are_clients_locked_out) =
-            (false, false, true);
+        self.accepts_clients = false;
+        self.is_access_uncertain = false;
+        self.are_clients_locked_out = true;
         self.allows_login_only = false;
     }
 
@@ -381,7 +407,8 @@ impl LocalInstanceState {
     /// because it could not query the server's access rules during the takeover.
     pub fn keep_adopted_clients(&mut self) {
         if std::mem::take(&mut self.had_clients_at_takeover) {
-            (self.accepts_clients, self.is_access_uncertain) = (true, true);
+            self.accepts_clients = true;
+            self.is_access_uncertain = true;
         }
     }
 

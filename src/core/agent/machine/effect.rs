@@ -18,10 +18,10 @@ use crate::time::{ClockReading, Micros};
 /// An action that the agent's state machine asks the I/O layer to carry out.
 #[derive(Clone, Debug)]
 pub enum AgentEffect {
-    /// Write and fsync the agent state file, then answer with [`super::Event::Stored`]. This is
+    /// Write and fsync the agent state file, then answer with [`super::AgentEvent::Stored`]. This is
     /// always the last effect of a call.
     Store(Box<AgentState>),
-    /// Read the clock, session and fencer state again, and answer with [`super::Event::Tick`]. This
+    /// Read the clock, session and fencer state again, and answer with [`super::AgentEvent::Tick`]. This
     /// is always the last effect of a call.
     Turn,
     /// Deliver a `Tick` event after this long, unless another event arrives first.
@@ -63,12 +63,12 @@ pub enum AgentEffect {
     /// an earlier deadline follows to end a shutdown grace period (E6).
     Disarm(Option<Revision>),
 
-    /// Run a step, and answer with [`super::Event::StepEnded`].
+    /// Run a step, and answer with [`super::AgentEvent::StepEnded`].
     Begin(Box<StepJob>),
     /// Abort the running step.
     Abort,
     /// Inspect the data directory once no step is writing to it, and answer with
-    /// [`super::Event::Inspected`].
+    /// [`super::AgentEvent::Inspected`].
     Inspect,
     /// Make the server reload its configuration, for the operator request with this revision.
     Reload(Revision),

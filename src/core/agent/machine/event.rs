@@ -71,7 +71,7 @@ pub enum AgentEvent {
         /// When the fencer noticed the crash.
         at: ClockReading,
     },
-    /// The agent was told to stop. It exits once [`super::Machine::may_exit`] returns true, and
+    /// The agent was told to stop. It exits once [`super::AgentMachine::may_exit`] returns true, and
     /// leaves the database server running.
     AgentStops,
     /// The host is shutting down.

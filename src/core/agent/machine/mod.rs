@@ -14,21 +14,19 @@
 //! in a crash (section B of `protocol.md`). So the machine adopts a change to the agent state file
 //! only after [`AgentEvent::Stored`] has confirmed the write.
 //!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `orders` | Replies and instructions from the coordinators, and faults injected by drills |
-//! | `state_writes` | Writes to the agent state file, and the action that follows each |
-//! | `lease_validity` | The lease, quorum confirmations, the fencer's deadline, and the contents of renewals |
-//! | `promises` | Witness standbys for failsafe mode in lease mode and for a hard RPO; blocking commits |
-//! | `restart` | The record that lets failsafe mode or a pause survive a restart of the agent |
-//! | `grace` | A deliberate stop of the agent, and the fencer's grace period |
-//! | `work` | Starting, aborting and retrying steps |
-//! | `probe_results` | Results of probes, and notifications from the fencer |
-//! | `engines` | Results of probes for engines other than PostgreSQL |
-//! | `halt` | Stopping the server for a restore, an upgrade or a host shutdown |
-//! | `outside` | Choosing the host of an external primary to follow |
-//! | `tempo` | Switching between normal and idle polling |
-//! | `outbox` | Requests and reports to the coordinators, health status, and the next wake-up |
+//! - `orders`: replies and instructions from the coordinators, and faults injected by drills.
+//! - `state_writes`: writes to the agent state file, and the action that follows each.
+//! - `lease_validity`: the lease, quorum confirmations, the fencer's deadline, and the contents of renewals.
+//! - `promises`: witness standbys for failsafe mode in lease mode and for a hard RPO; blocking commits.
+//! - `restart`: the record that lets failsafe mode or a pause survive a restart of the agent.
+//! - `grace`: a deliberate stop of the agent, and the fencer's grace period.
+//! - `step_execution`: starting, aborting and retrying steps.
+//! - `probe_results`: results of probes, and notifications from the fencer.
+//! - `engines`: results of probes for engines other than PostgreSQL.
+//! - `halt`: stopping the server for a restore, an upgrade or a host shutdown.
+//! - `outside`: choosing the host of an external primary to follow.
+//! - `polling`: switching between normal and idle polling.
+//! - `outbox`: requests and reports to the coordinators, health status, and the next wake-up.
 
 mod effect;
 mod engines;

@@ -544,7 +544,10 @@ fn a_call_and_each_doubt_end_a_rest_with_a_report() {
         felt(HealthProbeResult::Waits(lately, CommitWaitCause::Standbys)),
     ] {
         let mut bench = resting();
-        let is_awake = |it: &AgentEffect| matches!(it, AgentEffect::Observe { observation, .. } if observation.idle_interval_ms == 0);
+        let is_awake = |effect: &AgentEffect| match effect {
+            AgentEffect::Observe { observation, .. } => observation.idle_interval_ms == 0,
+            _ => false,
+        };
         assert!(bench.on(event.clone()).iter().any(is_awake), "{event:?}");
         assert!(!bench.machine.has_idle_commit_rate(), "{event:?}");
     }
