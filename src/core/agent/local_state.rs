@@ -1,10 +1,13 @@
 //! The agent's knowledge of its own database, kept between polls: what the agent last observed and
 //! when, and what its own steps have changed since. From this knowledge the module builds the input
-//! of [`super::next`], which chooses the next step, and the report for the coordinators.
+//! of [`super::next_step`], which chooses the next step, and the report for the coordinators.
 //!
 //! The module never reads a clock. The caller passes in the time, and an old poll result does not
-//! count as evidence that the server still answers. The effects of steps are in [`super::deeds`],
-//! and the handling of a lowered `synchronous_commit` is in [`super::lowered`].
+//! count as evidence that the server still answers. The effects of steps are in
+//! [`super::step_effects`], and the handling of a lowered `synchronous_commit` is in
+//! [`super::lowered_commits`].
+
+mod summaries;
 
 use std::collections::BTreeMap;
 
@@ -12,20 +15,11 @@ use super::conditions::InstanceConditions;
 use super::lowered_commits::{LoweredSessionScan, SyncCommitOverride};
 use super::missing_stream::UpstreamProbes;
 pub use super::server_state::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
-use super::{
-    AgentState, DataDirState, ExternalFollowAction, HaltLevel, InstanceSnapshot, PrimaryValidity,
-    RpoLag, StartupRole,
-};
+use super::{DataDirState, ExternalFollowAction, HaltLevel, PrimaryValidity, RpoLag, StartupRole};
 use crate::id::{Epoch, InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
 use crate::role::lineage::HistoryName;
-use crate::role::observe::{
-    FencerSummary, LoginProbeResult, Observation, ServerRunState, TestCommitStatus,
-    WalReceiverStatus,
-};
-use crate::role::{
-    DataIdentity, FenceAckKind, HolderInstant, Lsn, MaintenanceKind, Position, Watermark,
-};
+use crate::role::observe::{LoginProbeResult, ServerRunState};
+use crate::role::{FenceAckKind, Lsn, MaintenanceKind, Position};
 use crate::spec::EngineKind;
 use crate::time::{ClockReading, Micros};
 
@@ -34,10 +28,6 @@ const POLL_RESULT_VALID_FOR: Micros = Micros::from_ms(1_500);
 /// A replication stream that has delivered nothing for this long is considered dead. A working
 /// walsender sends a message at least once per second.
 pub const STREAM_SILENT_MS: u64 = 5_000;
-/// A primary that has had to reject clients for this long is stopped, so that clients try their
-/// next host. Most interruptions are shorter, and end without a restart. In most longer ones,
-/// another instance has become the primary.
-const STOP_AFTER_REJECTING_CLIENTS: Micros = Micros::from_ms(15_000);
 /// A standby that has not streamed for this long is considered disconnected, and not just
 /// reconnecting.
 pub(super) const DISCONNECTED_AFTER: Micros = Micros::from_ms(1_000);
@@ -247,8 +237,8 @@ pub struct LocalInstanceState {
 }
 
 impl LocalInstanceState {
-    /// Creates the state for the instance `me`, before anything is known about its data directory
-    /// or its server.
+    /// Creates the state for an instance, before anything is known about its data directory or its
+    /// server.
     pub fn new(instance_name: InstanceName) -> Self {
         Self {
             instance_name,
@@ -318,7 +308,8 @@ impl LocalInstanceState {
         self.data = match found {
             DataDirContents::Empty => DataDirState::Empty,
             DataDirContents::Cluster { system_id, generation, is_standby } => {
-                (self.system_id, self.data_generation) = (system_id, generation);
+                self.system_id = system_id;
+                self.data_generation = generation;
                 DataDirState::Present(match is_standby {
                     true => StartupRole::Standby(Some(self.instance_name.clone())),
                     false => StartupRole::Primary,
@@ -339,8 +330,10 @@ impl LocalInstanceState {
             // count as a stall.
             self.login_probe = LoginProbeResult::Unknown;
         }
-        let flushed_more = |(last, _): &(ServerSnapshot, _)| last.position.end < seen.position.end;
-        if !seen.in_recovery && self.last_poll.as_ref().is_some_and(flushed_more) {
+        if !seen.in_recovery
+            && let Some((previous, _)) = &self.last_poll
+            && previous.position.end < seen.position.end
+        {
             self.conditions.record_wal_flush(self.poll_started_at);
         }
         self.poll_started_at = asked;
@@ -350,9 +343,10 @@ impl LocalInstanceState {
             // step had ended. So the data directory would now start as a primary.
             self.data = DataDirState::Present(StartupRole::Primary);
         }
-        let wants = matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))));
-        let streams = seen.receiver.as_ref().is_some_and(|it| it.is_streaming);
-        if seen.in_recovery && wants && !streams {
+        let has_upstream =
+            matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))));
+        let is_streaming = seen.receiver.as_ref().is_some_and(|receiver| receiver.is_streaming);
+        if seen.in_recovery && has_upstream && !is_streaming {
             self.note_replay(&seen);
             let since = *self.not_streaming_since.get_or_insert(now);
             if now.since(since) >= COMPARE_AGAIN_AFTER {
@@ -361,13 +355,15 @@ impl LocalInstanceState {
                 self.diverged = None;
             }
         } else {
-            (self.not_streaming_since, self.upstream_checks) = (None, UpstreamProbes::default());
+            self.not_streaming_since = None;
+            self.upstream_checks = UpstreamProbes::default();
         }
-        self.rejecting_clients_since = match !seen.in_recovery && !self.accepts_clients {
-            true => self.rejecting_clients_since.or(Some(now)),
-            false => None,
-        };
-        if let Some(receiver) = seen.receiver.as_ref().filter(|it| it.upstream_end_lsn > Lsn(0)) {
+        let is_rejecting_primary = !seen.in_recovery && !self.accepts_clients;
+        self.rejecting_clients_since =
+            if is_rejecting_primary { self.rejecting_clients_since.or(Some(now)) } else { None };
+        if let Some(receiver) = &seen.receiver
+            && receiver.upstream_end_lsn > Lsn(0)
+        {
             self.upstream_wal_end = receiver.upstream_end_lsn;
         }
         self.last_poll = Some((seen, now));
@@ -391,21 +387,22 @@ impl LocalInstanceState {
     /// may predate the agent's own last change.
     pub fn detect_sync_tampering(&mut self, now: ClockReading) -> bool {
         let has_names = self.sync_set_in_effect.is_some() || self.are_commits_blocked;
-        if !has_names
-            || self.run_state() != ServerRunState::Primary
-            || self.has_expected_sync_names() && !self.is_commit_lowered_globally()
-        {
+        let is_checked = has_names && self.run_state() == ServerRunState::Primary;
+        let has_mismatch =
+            is_checked && (!self.has_expected_sync_names() || self.is_commit_lowered_globally());
+        if !has_mismatch {
             self.sync_mismatch_since = None;
             return false;
         }
         let since = *self.sync_mismatch_since.get_or_insert(now);
-        let are_strange = now.since(since) >= SYNC_MISMATCH_REPAIRED_AFTER;
-        if are_strange {
-            (self.loaded_sync_set, self.sync_set_in_effect, self.sync_mismatch_since) =
-                (None, None, None);
+        let has_persisted = now.since(since) >= SYNC_MISMATCH_REPAIRED_AFTER;
+        if has_persisted {
+            self.loaded_sync_set = None;
+            self.sync_set_in_effect = None;
+            self.sync_mismatch_since = None;
             self.are_commits_blocked = false;
         }
-        are_strange
+        has_persisted
     }
 
     /// Returns the value of `synchronous_standby_names` from the last poll, or an empty string if
@@ -436,26 +433,29 @@ impl LocalInstanceState {
             return false;
         };
         let receiver = self.last_poll.as_ref().and_then(|(seen, _)| seen.receiver.as_ref());
-        let receiver = receiver.filter(|receiver| receiver.is_streaming);
-        receiver.is_some_and(|it| from_log.instances_by_address.get(&it.address) == Some(upstream))
+        receiver.is_some_and(|receiver| {
+            receiver.is_streaming
+                && from_log.instances_by_address.get(&receiver.address) == Some(upstream)
+        })
     }
 
     /// Records that a test login succeeded, and took `took_ms` milliseconds.
     pub fn record_login_success(&mut self, took_ms: u64) {
-        (self.logins_failing_since, self.is_postmaster_active) = (None, false);
+        self.logins_failing_since = None;
+        self.is_postmaster_active = false;
         self.login_probe = LoginProbeResult::Answered(took_ms);
     }
 
-    /// Records that a test login, started at `begun`, failed with the error `why`. `works` is true
-    /// if the postmaster showed any activity in the meantime.
+    /// Records that a test login, started at `begun`, failed for `reason`. `is_postmaster_active`
+    /// is true if the postmaster showed any activity in the meantime.
     pub fn record_login_failure(
         &mut self,
         reason: String,
-        works: bool,
+        is_postmaster_active: bool,
         begun: ClockReading,
         now: ClockReading,
     ) {
-        self.is_postmaster_active = works;
+        self.is_postmaster_active = is_postmaster_active;
         let since = *self.logins_failing_since.get_or_insert(begun);
         self.login_probe = LoginProbeResult::Failed { since_ms: now.since(since).as_ms(), reason };
     }
@@ -476,23 +476,24 @@ impl LocalInstanceState {
         from_log: Option<Revision>,
         now: ClockReading,
     ) -> bool {
-        let wants = from_log.filter(|_| self.is_serving_primary());
-        let changes = self.announced_switchover.map(|(operation, _)| operation) != wants;
-        if changes {
-            self.announced_switchover = wants.map(|operation| (operation, now));
+        let announced = from_log.filter(|_| self.is_serving_primary());
+        let has_changed = self.announced_switchover.map(|(operation, _)| operation) != announced;
+        if has_changed {
+            self.announced_switchover = announced.map(|operation| (operation, now));
             self.prepared_switchover = None;
         }
-        changes
+        has_changed
     }
 
     /// Records that the checkpoint for the switchover `operation` has completed. Returns false, and
     /// records nothing, if that switchover is no longer announced.
     pub fn record_checkpoint(&mut self, operation: Revision, now: ClockReading) -> bool {
-        let counts = self.announced_switchover.is_some_and(|(announced, _)| announced == operation);
-        if counts {
+        let is_still_announced =
+            self.announced_switchover.is_some_and(|(announced, _)| announced == operation);
+        if is_still_announced {
             self.prepared_switchover = Some((operation, now));
         }
-        counts
+        is_still_announced
     }
 
     /// Returns the result of the last poll, or `None` if there is none or it is too old to describe
@@ -545,183 +546,6 @@ impl LocalInstanceState {
             _ if self.engine == EngineKind::Exec => Some(Position::default()),
             ServerRunState::Down => self.stopped_wal_end,
             _ => self.replayed_end.max(self.last_poll.as_ref().map(|(seen, _)| seen.position)),
-        }
-    }
-
-    /// Returns the end of the running primary's WAL, together with the time at which it was
-    /// sampled. The coordinators use these samples to bound the data loss of a failover. Returns
-    /// `None` if the server is not a running primary, or its position is unknown.
-    pub fn watermark(&self) -> Option<Watermark> {
-        let primary = self.data == DataDirState::Present(StartupRole::Primary) && self.running;
-        let seen = self.last_poll.as_ref().filter(|(seen, _)| primary && !seen.in_recovery);
-        let sampled = HolderInstant(self.poll_started_at.boottime_us);
-        // Do not report a position whose replication history is unknown. A standby with any other
-        // unknown history would wrongly appear to have reached that position.
-        let is_known =
-            |at: &Position| self.engine == EngineKind::Postgres || at.epoch != Epoch::NONE;
-        seen.map(|(seen, _)| seen.position).filter(is_known).map(|at| Watermark { at, sampled })
-    }
-
-    /// Returns the description of the local data that the agent presents to the coordinators when
-    /// it starts, or `None` if there is no usable database. `led` is the highest epoch in which
-    /// this instance has been the primary.
-    pub fn data_identity(&self, led: Epoch) -> Option<DataIdentity> {
-        matches!(self.data, DataDirState::Present(_)).then(|| DataIdentity {
-            system: self.system_id,
-            generation: self.data_generation,
-            epoch: if self.engine == EngineKind::Postgres {
-                led.max(self.written_epoch)
-            } else {
-                Epoch::NONE
-            },
-            position: self.position(),
-            out_of_recovery: self.data == DataDirState::Present(StartupRole::Primary),
-        })
-    }
-
-    /// Describes for operators what the agent is doing: the current step, or else the checkpoint
-    /// for a switchover that runs in the background.
-    fn describe_activity(&self, now: ClockReading) -> String {
-        match self.announced_switchover {
-            Some((operation, since))
-                if self.activity.is_empty() && self.prepared_switchover.is_none() =>
-            {
-                let seconds = now.since(since).as_ms() / 1_000;
-                format!("running a checkpoint for switchover {operation} ({seconds} s so far)")
-            }
-            _ => self.activity.clone(),
-        }
-    }
-
-    /// Combines the local state with the coordinators' information into the snapshot from which the
-    /// agent chooses its next step.
-    pub fn snapshot(&self, from_log: &LogView, now: ClockReading) -> InstanceSnapshot {
-        let run = self.run_state();
-        let has_receiver = self.last_poll.as_ref().is_some_and(|(seen, _)| seen.receiver.is_some());
-        InstanceSnapshot {
-            me: self.instance_name.clone(),
-            is_start_accepted: from_log.is_start_accepted,
-            may_serve: from_log.may_serve,
-            holds_lease: from_log.holds_lease,
-            data: self.data.clone(),
-            run,
-            is_responsive: self.recent_poll(now).is_some(),
-            has_receiver: has_receiver && run != ServerRunState::Down,
-            is_streaming: self.streams_from_upstream(from_log) && run != ServerRunState::Down,
-            is_streamless: self.is_streamless(now),
-            is_upstream_probe_due: self.is_upstream_probe_due(from_log),
-            is_stuck_without_stream: self.is_stuck_without_stream(),
-            has_replayed_all: self.replayed_end.is_some(),
-            position: match run {
-                ServerRunState::Standby => self.replayed_end,
-                _ => self.position(),
-            },
-            received: self.position(),
-            has_slots: self.has_slots,
-            write_gates_epoch: from_log.is_site.then_some(self.write_gates_epoch),
-            configured_sync_set: self.loaded_sync_set,
-            effective_sync_set: self.sync_set_in_effect,
-            written_epoch: self.written_epoch,
-            accepts_clients: self.accepts_clients,
-            allows_login_only: self.allows_login_only,
-            has_long_lockout: self
-                .rejecting_clients_since
-                .is_some_and(|since| now.since(since) >= STOP_AFTER_REJECTING_CLIENTS),
-            needs_access_rewrite: self.is_access_uncertain,
-            is_sync_config_tampered: self.requires_full_lockout(from_log, now),
-            must_enforce_sync_commit: self.needs_lockout_update(from_log),
-            has_locked_out_clients: self.are_clients_locked_out || leaves_out(Mutant::ReadersShut),
-            is_likely_next_primary: from_log.is_expected_primary,
-            diverged: self.diverged,
-            has_too_low_settings: self.are_settings_too_low,
-            is_restart_requested: matches!(
-                self.due_maintenance(from_log),
-                Some(MaintenanceKind::Restart { .. })
-            ),
-            is_reinit_requested: matches!(
-                self.due_maintenance(from_log),
-                Some(MaintenanceKind::Reinit { .. })
-            ),
-            timeline: from_log.timeline,
-            promoted_epoch: from_log.promoted_epoch,
-            are_routes_closed: from_log.is_route_closed,
-            covered_sync_set: from_log.covered_sync_set,
-            committed_fence_ack: from_log.committed_fence_ack,
-            was_shut_down_cleanly: self.was_shut_down_cleanly,
-            is_stop_proven: self.is_exit_proven,
-            halt: from_log.cutover_halt,
-            has_admitted_clients: self.has_accepted_clients,
-            are_commits_blocked: self.are_commits_blocked,
-            rpo_lag: from_log.rpo_lag,
-            is_replication_cut: from_log.is_replication_cut,
-            external_action: from_log.external_source_action.clone(),
-            relay: self.relay.clone(),
-        }
-    }
-
-    /// Builds the agent's report for the coordinators. The caller adds the results of its probes of
-    /// other instances, and the state of the fencer.
-    pub fn observation(
-        &self,
-        from_log: &LogView,
-        agent_state: &AgentState,
-        now: ClockReading,
-    ) -> Observation {
-        let run = self.run_state();
-        let seen = self.last_poll.as_ref().map(|(seen, _)| seen);
-        let replay_lag_bytes = seen.filter(|it| it.in_recovery).map_or(0, |it| it.replay_lag_bytes);
-        let receiver = |it: &WalReceiverSnapshot| WalReceiverStatus {
-            upstream: from_log.instances_by_address.get(&it.address).cloned(),
-            is_streaming: it.is_streaming,
-            silent_ms: it.silent_ms,
-        };
-        Observation {
-            // Report a crashed primary as down at once, so that a failover can begin. Only a fence
-            // acknowledgement proves that all its processes have exited.
-            run_state: if self.crashed && run == ServerRunState::Primary {
-                ServerRunState::Down
-            } else {
-                run
-            },
-            was_stopped_cleanly: run == ServerRunState::Down
-                && (self.was_stopped_by_operator || self.restarting),
-            position: self.position(),
-            replay_lag_bytes,
-            unreceived_bytes: self.lag_bytes().saturating_sub(replay_lag_bytes),
-            receiver: seen.and_then(|seen| seen.receiver.as_ref()).map(receiver),
-            senders: seen.map(|seen| seen.senders.clone()).unwrap_or_default(),
-            probe: match (&self.login_probe, self.logins_failing_since) {
-                (LoginProbeResult::Failed { reason, .. }, Some(since)) => {
-                    LoginProbeResult::Failed {
-                        since_ms: now.since(since).as_ms(),
-                        reason: reason.clone(),
-                    }
-                }
-                (probe, _) => probe.clone(),
-            },
-            test_commit: self.last_test_commit.map(|(at, returned)| TestCommitStatus {
-                age_ms: now.since(at).as_ms(),
-                succeeded: Some(returned),
-            }),
-            active_sync_set: self.sync_set_in_effect,
-            replicated_sync_set: self.sync_set_in_effect,
-            checkpointed_switchover: self.prepared_switchover.map(|(operation, _)| operation),
-            serving_epoch: if self.is_serving_primary() { agent_state.led } else { Epoch::NONE },
-            peer_probes: Vec::new(),
-            accepted_directive: agent_state.directive_number(),
-            current_step: self.describe_activity(now),
-            problem: self.problem.clone(),
-            sync_commit_tampering: self.describe_sync_tampering(from_log, now),
-            is_postmaster_active: self.is_postmaster_active,
-            disk_free_bytes: seen.map_or(0, |seen| seen.disk_free_bytes),
-            fencer: FencerSummary::default(),
-            health_check_address: String::new(),
-            conditions: self.conditions.list(now),
-            completed_maintenance: self.completed_maintenance,
-            restart_lowers_setting: self.restart_lowers_setting,
-            may_have_clients: !self.accepts_clients && !self.are_clients_locked_out,
-            has_no_data: self.engine == EngineKind::Exec,
-            ..Observation::default()
         }
     }
 }
