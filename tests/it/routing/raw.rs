@@ -43,13 +43,12 @@ impl Raw {
 
     /// Asks as an answer to the response with `nonce`.
     async fn ask_with(&mut self, url: &str, names: &[&str], nonce: &str) {
-        let request = ads::DiscoveryRequest {
-            node: Some(Node { id: "raw".into(), ..Node::default() }),
+        let request = message!(ads::DiscoveryRequest {
+            node: Some(message!(Node { id: "raw".into() })),
             type_url: url.into(),
             resource_names: names.iter().map(|name| (*name).to_owned()).collect(),
-            response_nonce: nonce.into(),
-            ..Default::default()
-        };
+            response_nonce: nonce.into()
+        });
         // A stream that has ended says why where it is read.
         let _ = self.asks.send(request).await;
     }
