@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::error::Result;
 
 static HAS_COME: AtomicBool = AtomicBool::new(false);
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// From now on the signals do not end the process. It needs a runtime.
 pub fn listen() -> Result {
@@ -33,6 +33,6 @@ pub fn has_come() -> bool {
 pub fn sleep(span: Duration) {
     let until = Instant::now() + span;
     while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !has_come()) {
-        std::thread::sleep(left.min(LOOK));
+        std::thread::sleep(left.min(POLL_INTERVAL));
     }
 }

@@ -24,7 +24,7 @@ use crate::{faults, interrupt, quiet};
 /// For the last list of decisions.
 const PATIENCE: Duration = Duration::from_secs(6);
 /// Between two rounds, so that writes of the new epoch depend on those of the old one.
-const CALM: Duration = Duration::from_millis(700);
+const QUIET_PERIOD: Duration = Duration::from_millis(700);
 /// The least acknowledged operations a second in the quiet time.
 const RATES: [(Workload, u64); 8] = [
     (Workload::Append, 100),
@@ -126,13 +126,13 @@ pub fn run(plan: &Plan, setup: &Setup) -> Result<(Summary, PathBuf)> {
     let mut run = Run { format: FORMAT, subject, replay, began_unix_ms, ..Run::default() };
     eprintln!("== {}: making the lab in {}", plan.name, base.display());
     let stage = Stage::up(plan, setup, &dir, &base, clock).doing("make the lab");
-    let played =
+    let outcome =
         stage.as_ref().map_err(Clone::clone).and_then(|stage| play(stage, setup, &mut run));
     // The disks stay mounted until the processes on them have ended.
     let cleaned =
         stage::clean(&base, Some(&dir)).doing(format!("remove the lab in {}", base.display()));
     drop(stage);
-    run.broken = played.and(cleaned).err().map(|error| error.0).unwrap_or_default();
+    run.broken = outcome.and(cleaned).err().map(|error| error.0).unwrap_or_default();
     run.findings.extend(panics(&dir.join(LOGS), run.ended_ns));
     records::write(&dir.join(RUN), &run)?;
     journal::merge(&dir)?;
@@ -145,16 +145,16 @@ pub fn run(plan: &Plan, setup: &Setup) -> Result<(Summary, PathBuf)> {
 
 fn play(stage: &Stage, setup: &Setup, run: &mut Run) -> Result {
     let (observer, mut hits) = (Observer::default(), Vec::new());
-    let played = std::thread::scope(|scope| {
+    let outcome = std::thread::scope(|scope| {
         scope.spawn(|| observer.watch(stage));
         // The observer must end even after a panic, or the lab would stay.
-        let played = scope.spawn(|| {
+        let outcome = scope.spawn(|| {
             let _runtime = stage.runtime.enter();
             with_clients(stage, setup, &observer, run, &mut hits)
         });
-        let played = played.join();
+        let outcome = outcome.join();
         observer.end();
-        played.ok().doing("finish the run")?
+        outcome.ok().doing("finish the run")?
     });
     run.ended_ns = stage.clock.now_ns();
     let promises = Promises {
@@ -168,7 +168,7 @@ fn play(stage: &Stage, setup: &Setup, run: &mut Run) -> Result {
     records::write(&stage.run.join(PROMISES), &promises)?;
     records::write_lines(&stage.run.join(FAULTS), &hits)?;
     records::write_lines(&stage.run.join(PRODUCT), &observer.sightings())?;
-    played
+    outcome
 }
 
 fn with_clients(
@@ -244,7 +244,7 @@ fn rounds(stage: &Stage, load: &Load, run: &mut Run, hits: &mut Vec<Hit>) -> Res
         if !recovers(stage, load, number, &mut run.findings)? {
             break;
         }
-        interrupt::sleep(CALM);
+        interrupt::sleep(QUIET_PERIOD);
     }
     Ok(())
 }

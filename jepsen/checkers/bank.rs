@@ -27,9 +27,10 @@ pub(crate) fn check(calls: &[Call<'_>], promises: &Promises, tally: &mut Tally) 
                 tally.lacks(read, "the balances");
                 continue;
             };
-            let (at, wanted) = (&read.end.at, promises.bank_total);
-            if total != i128::from(wanted) {
-                let text = format!("The accounts on {at} add up to {total}, and not to {wanted}.");
+            let (at, expected) = (&read.end.at, promises.bank_total);
+            if total != i128::from(expected) {
+                let text =
+                    format!("The accounts on {at} add up to {total}, and not to {expected}.");
                 tally.find(TOTAL, &[*read], text);
             }
             let (earlier, known) = *first.get_or_insert((*read, accounts));

@@ -53,7 +53,7 @@ pub enum ReadError {
 /// The file is unreadable, a line is malformed, or the lines do not form operations of clients.
 pub fn read(path: &Path) -> Result<Vec<Op>, ReadError> {
     let ops = lines(path)?;
-    match first_flaw(&ops) {
+    match first_defect(&ops) {
         None => Ok(ops),
         Some((at, why)) => Err(ReadError::IllFormed { path: path.to_owned(), line: at + 1, why }),
     }
@@ -82,7 +82,7 @@ fn malformed(path: &Path, line: usize, source: serde_json::Error) -> ReadError {
     ReadError::Malformed { path: path.to_owned(), line, source }
 }
 
-fn first_flaw(ops: &[Op]) -> Option<(usize, &'static str)> {
+fn first_defect(ops: &[Op]) -> Option<(usize, &'static str)> {
     let mut newest: HashMap<u64, &Op> = HashMap::new();
     let mut time = 0;
     for (at, op) in ops.iter().enumerate() {
@@ -108,23 +108,23 @@ mod tests {
     use super::*;
     use crate::history::Kind::{Fail, Info, Invoke, Ok};
 
-    fn flaw(lines: &[(u64, Kind)]) -> Option<(usize, &'static str)> {
+    fn defect(lines: &[(u64, Kind)]) -> Option<(usize, &'static str)> {
         let op = |&(time, kind)| Op { time, kind, ..Op::default() };
-        first_flaw(&lines.iter().map(op).collect::<Vec<_>>())
+        first_defect(&lines.iter().map(op).collect::<Vec<_>>())
     }
 
     #[test]
     fn a_history_may_end_with_an_open_operation() {
-        assert_eq!(flaw(&[(1, Invoke), (1, Ok), (2, Invoke), (3, Fail), (4, Invoke)]), None);
+        assert_eq!(defect(&[(1, Invoke), (1, Ok), (2, Invoke), (3, Fail), (4, Invoke)]), None);
     }
 
     #[test]
-    fn each_flaw_is_named_with_its_line() {
-        assert_eq!(flaw(&[(1, Ok)]), Some((0, "the end has no invoke")));
-        assert_eq!(flaw(&[(2, Invoke), (1, Ok)]), Some((1, "the time falls")));
-        let twice = flaw(&[(1, Invoke), (2, Invoke)]);
+    fn each_defect_in_a_history_is_reported_with_its_line() {
+        assert_eq!(defect(&[(1, Ok)]), Some((0, "the end has no invoke")));
+        assert_eq!(defect(&[(2, Invoke), (1, Ok)]), Some((1, "the time falls")));
+        let twice = defect(&[(1, Invoke), (2, Invoke)]);
         assert_eq!(twice, Some((1, "the process has two open operations")));
-        let reused = flaw(&[(1, Invoke), (2, Info), (3, Invoke)]);
+        let reused = defect(&[(1, Invoke), (2, Info), (3, Invoke)]);
         assert_eq!(reused, Some((2, "the process is used again after an info")));
     }
 

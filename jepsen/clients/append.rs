@@ -158,8 +158,8 @@ pub async fn run(
     running: Running,
 ) {
     let mut process = journal.process();
-    let mut beat = running.beat(every);
-    while beat.next().await && link.ready(&running).await {
+    let mut ticker = running.ticker(every);
+    while ticker.next().await && link.ready(&running).await {
         let micros: Vec<Micro> = (0..rand::random_range(1..=4)).map(|_| lists.next()).collect();
         transact(&mut link, &mut process, &micros, false).await;
     }

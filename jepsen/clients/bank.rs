@@ -26,8 +26,8 @@ pub fn table(tables: &str) -> String {
 pub async fn run(mut link: Link, every: Duration, journal: Journal, running: Running) {
     let mut process = journal.process();
     let table = format!("{}accounts", link.scope().tables);
-    let mut beat = running.beat(every);
-    while beat.next().await && link.ready(&running).await {
+    let mut ticker = running.ticker(every);
+    while ticker.next().await && link.ready(&running).await {
         let (op, statements) = if rand::random() {
             (link.op("read"), vec![format!("SELECT json_object_agg(id, balance) FROM {table}")])
         } else {

@@ -16,7 +16,7 @@ use crate::crew::Running;
 use crate::journal::{Journal, op};
 
 /// How often a watcher that hears nothing looks whether the run is over.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The writer. It records each change in each of `journals`.
 pub async fn write(
@@ -65,7 +65,7 @@ pub async fn watch(
         let mut watch = client.observe(ObserveScope::Prefix(prefix.clone()), from);
         let leaves_at = naps.map(|span| Instant::now() + span);
         while running.goes_on() && leaves_at.is_none_or(|at| Instant::now() < at) {
-            match timeout(LOOK, watch.next()).await {
+            match timeout(POLL_INTERVAL, watch.next()).await {
                 Ok(Ok(Seen::Restart)) => in_snapshot = true,
                 Ok(Ok(Seen::SnapshotEnd(revision))) => {
                     (in_snapshot, newest) = (false, revision);
@@ -85,6 +85,6 @@ pub async fn watch(
             _ => From::Snapshot,
         };
         drop(watch);
-        running.after(naps.unwrap_or(LOOK)).await;
+        running.after(naps.unwrap_or(POLL_INTERVAL)).await;
     }
 }

@@ -33,19 +33,19 @@ impl Running {
     }
 
     /// The beat of one client, with about `every` between its operations.
-    pub(crate) fn beat(&self, every: Duration) -> Beat<'_> {
-        Beat { running: self, every, due: Instant::now() }
+    pub(crate) fn ticker(&self, every: Duration) -> Ticker<'_> {
+        Ticker { running: self, every, due: Instant::now() }
     }
 }
 
 /// Tells a client when its next operation is due.
-pub(crate) struct Beat<'r> {
+pub(crate) struct Ticker<'r> {
     running: &'r Running,
     every: Duration,
     due: Instant,
 }
 
-impl Beat<'_> {
+impl Ticker<'_> {
     /// Waits until the next operation is due. Then the same as [`Running::goes_on`].
     pub(crate) async fn next(&mut self) -> bool {
         if !self.running.keeps_rate {
@@ -112,19 +112,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn by_default_a_pause_follows_a_slow_answer() {
         let running = Crew::default().running;
-        let mut beat = running.beat(EVERY);
+        let mut ticker = running.ticker(EVERY);
         tokio::time::sleep(3 * EVERY).await;
         let answered = Instant::now();
-        beat.next().await;
+        ticker.next().await;
         assert!(answered.elapsed() >= EVERY / 2, "{:?}", answered.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_answers_do_not_lower_the_rate() {
         let (running, began) = (Crew::keeping_rates().running, Instant::now());
-        let mut beat = running.beat(EVERY);
+        let mut ticker = running.ticker(EVERY);
         for _ in 0..1_000 {
-            beat.next().await;
+            ticker.next().await;
             tokio::time::sleep(EVERY * 3 / 4).await;
         }
         assert!((900 * EVERY..1_100 * EVERY).contains(&began.elapsed()), "{:?}", began.elapsed());
@@ -133,17 +133,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_flood_follows_an_outage() {
         let running = Crew::keeping_rates().running;
-        let mut beat = running.beat(EVERY);
+        let mut ticker = running.ticker(EVERY);
         tokio::time::sleep(1_000 * EVERY).await;
         let began = Instant::now();
         for _ in 0..20 {
-            beat.next().await;
+            ticker.next().await;
         }
         assert!(began.elapsed() >= 6 * EVERY, "{:?}", began.elapsed());
     }
 
     #[tokio::test]
-    async fn a_client_that_ends_early_is_named_and_one_that_ends_when_told_is_not() {
+    async fn a_client_that_exits_early_is_reported_but_one_that_stops_on_request_is_not() {
         let mut crew = Crew::default();
         let (ended, has_ended) = tokio::sync::oneshot::channel::<()>();
         crew.start("early", |_| async move { drop(ended) });

@@ -148,8 +148,8 @@ pub async fn read(
     running: Running,
 ) {
     let mut process = journal.process();
-    let mut beat = running.beat(every);
-    while beat.next().await {
+    let mut ticker = running.ticker(every);
+    while ticker.next().await {
         let name = elections.name();
         let asked = Op { path: path.clone(), ..op("read", name.as_str()) };
         process.invoke(&asked);

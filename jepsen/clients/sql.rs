@@ -159,7 +159,7 @@ impl Link {
     /// Waits until it has a session with a server that takes writes. `false`: the run is over.
     pub async fn ready(&mut self, running: &Running) -> bool {
         while running.goes_on() {
-            if self.look().await {
+            if self.probe_server().await {
                 return true;
             }
             running.after(if self.session.is_some() { ASK_AGAIN } else { LOGIN_AGAIN }).await;
@@ -168,7 +168,7 @@ impl Link {
     }
 
     /// One attempt of [`Link::ready`].
-    pub async fn look(&mut self) -> bool {
+    pub async fn probe_server(&mut self) -> bool {
         if self.session.is_some() && self.takes_writes {
             return true;
         }

@@ -117,7 +117,7 @@ impl Link {
     }
 
     /// One attempt of [`Store::ready`].
-    pub async fn look(&mut self) -> bool {
+    pub async fn probe_server(&mut self) -> bool {
         if self.open.is_none() {
             self.open = self.connect().await;
         }
@@ -137,7 +137,7 @@ impl Store for Link {
     }
 
     async fn ready(&mut self, running: &Running) -> bool {
-        while !self.look().await && running.after(ASK_AGAIN).await {}
+        while !self.probe_server().await && running.after(ASK_AGAIN).await {}
         running.goes_on()
     }
 

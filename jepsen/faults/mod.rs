@@ -9,7 +9,7 @@ mod disk;
 mod dns;
 mod membership;
 mod network;
-mod people;
+mod operators;
 mod scarcity;
 mod signal;
 mod step;
@@ -49,15 +49,15 @@ fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
         Fault::Replace => membership::replace(strike),
         Fault::Restore => membership::restore(strike),
         Fault::Upgrade { for_good } => upgrade::change(strike, *for_good),
-        Fault::Switchover => people::switch_over(strike),
-        Fault::Failover => people::fail_over(strike),
-        Fault::Pause => people::pause(strike),
-        Fault::Approve => people::approve(strike),
-        Fault::Drill { kills } => people::drill(strike, *kills),
-        Fault::HandOver => people::hand_over(strike),
-        Fault::Reconnects => people::reconnect(strike),
-        Fault::ForeignReceiver => people::foreign_receiver(strike),
-        Fault::StartByHand { after_ms } => people::start_by_hand(strike, *after_ms),
+        Fault::Switchover => operators::switch_over(strike),
+        Fault::Failover => operators::fail_over(strike),
+        Fault::Pause => operators::pause(strike),
+        Fault::Approve => operators::approve(strike),
+        Fault::Drill { kills } => operators::drill(strike, *kills),
+        Fault::HandOver => operators::hand_over(strike),
+        Fault::Reconnects => operators::reconnect(strike),
+        Fault::ForeignReceiver => operators::foreign_receiver(strike),
+        Fault::StartByHand { after_ms } => operators::start_by_hand(strike, *after_ms),
         Fault::Step { at, then, after_ms } => step::stop_at(strike, at, then.as_deref(), *after_ms),
     }
 }

@@ -38,13 +38,13 @@ pub fn round(stage: &Stage, number: usize, acts: &[Act]) -> Result<Vec<Hit>> {
         let strike =
             Strike { stage, cast: &cast, on: machines, lasts, name, begun_ns: OnceLock::new() };
         let done = on.and_then(|_| super::apply(&strike, &act.fault));
-        let wanted_ns = began_ns + act.at_ms * 1_000_000;
+        let planned_ns = began_ns + act.at_ms * 1_000_000;
         Hit {
             round: number,
             family: act.fault.family().to_string(),
             what: format!("{} {}", act.fault, strike.on.join(",")),
-            wanted_ns,
-            begun_ns: strike.begun_ns.get().copied().unwrap_or(wanted_ns),
+            planned_ns,
+            begun_ns: strike.begun_ns.get().copied().unwrap_or(planned_ns),
             ended_ns: stage.clock.now_ns(),
             missed: done.clone().err().map(|error| error.0).unwrap_or_default(),
             evidence: done.unwrap_or_default(),

@@ -81,7 +81,7 @@ async fn write(mut link: Link, ledger: Arc<Mutex<Ledger>>) {
     let part = link.scope().part();
     loop {
         sleep(EVERY).await;
-        if !link.look().await {
+        if !link.probe_server().await {
             continue;
         }
         let number = {
@@ -116,7 +116,7 @@ impl Chore {
         words: &'static [&'static str],
     ) -> Self {
         let seen: Arc<Mutex<(u64, Vec<String>)>> = Arc::default();
-        let told = seen.clone();
+        let shared = seen.clone();
         let task = runtime.spawn(async move {
             for sql in transactions {
                 let began = Instant::now();
@@ -127,12 +127,12 @@ impl Chore {
                         return Ok(());
                     };
                     session.batch(&format!("BEGIN; {sql}"), 10 * PATIENCE).await?;
-                    told.lock().0 += 1;
+                    shared.lock().0 += 1;
                     sleep(hold.saturating_sub(began.elapsed())).await;
                     session.batch("COMMIT", 10 * PATIENCE).await
                 };
                 if let Err(error @ AccessError::Postgres { .. }) = once.await {
-                    told.lock().1.push(error.to_string());
+                    shared.lock().1.push(error.to_string());
                 }
                 sleep(BETWEEN_CHORES).await;
             }

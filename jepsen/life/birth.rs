@@ -52,7 +52,7 @@ pub fn stage(
         Layout::Pair => (plan::Layout::Sites, format!("eu:{},us:2", shape.instances)),
     };
     let is_pair = shape.layout == Layout::Pair;
-    let wanted = DatabaseOptions {
+    let desired = DatabaseOptions {
         engine: if shape.is_valkey() { LabEngine::Valkey } else { LabEngine::Postgres },
         instances: counts.parse().ok().doing("count the instances")?,
         mode: if shape.lease {
@@ -67,7 +67,7 @@ pub fn stage(
         sites: is_pair,
         cutovers: CutoverOptions { backups: !is_pair && !shape.is_valkey(), upgrade_to: None },
     };
-    let mut ground = Prerequisites::detect(&wanted)?;
+    let mut ground = Prerequisites::detect(&desired)?;
     if is_pair {
         ground.bin_dir =
             setup.sites_postgres.clone().doing("make a pair without --sites-postgres")?;
@@ -82,7 +82,7 @@ pub fn stage(
         previous: shape.origin == Origin::Previous,
         ..Plan::default()
     };
-    Stage::lay_out(&plan, setup, places, &wanted, &ground, Clock::begin())
+    Stage::lay_out(&plan, setup, places, &desired, &ground, Clock::begin())
 }
 
 impl World<'_> {

@@ -25,7 +25,7 @@ const LONGEST: Duration = Duration::from_secs(180);
 /// A standby may need so long to show what a command has waited for.
 const AT_ONCE: Duration = Duration::from_secs(4);
 const TEND: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An answer of `status` that took longer has no sure time.
 const PROMPT_MS: u64 = 500;
 /// The lines that an operator sees of a command that waits.
@@ -179,8 +179,8 @@ impl World<'_> {
             } else {
                 has_stopped((&before.primary, &after.primary)) && !line.starts_with("evacuate")
             };
-            let is_calm = host.is_none() && count == self.lasting.len();
-            if before.declaration != after.declaration || is_calm && has_restarted {
+            let is_quiet = host.is_none() && count == self.lasting.len();
+            if before.declaration != after.declaration || is_quiet && has_restarted {
                 self.object(
                     "refusal",
                     format!(
@@ -209,7 +209,7 @@ impl World<'_> {
             if let Some(status) = child.try_wait()? {
                 break Ok(status.code().unwrap_or(-1));
             }
-            std::thread::sleep(LOOK.min(began.elapsed()));
+            std::thread::sleep(POLL_INTERVAL.min(began.elapsed()));
             if began.elapsed() > TEND && self.tend()? {
                 operations = self.glance("operations list")["operations"].take();
             }
@@ -356,7 +356,7 @@ impl World<'_> {
             }
             self.tend()?;
             // A look starts commands and logins, which take processor time from the service.
-            std::thread::sleep((3 * LOOK).max(began.elapsed() / 10).min(TEND));
+            std::thread::sleep((3 * POLL_INTERVAL).max(began.elapsed() / 10).min(TEND));
         }
         Ok(true)
     }

@@ -63,16 +63,16 @@ fn words(condition: Condition) -> &'static [&'static str] {
 
 impl World<'_> {
     /// Ends the conditions that are not wanted, and begins the others.
-    pub fn set_conditions(&mut self, wanted: &[Condition], pick: u64) -> Done {
+    pub fn set_conditions(&mut self, desired: &[Condition], pick: u64) -> Done {
         let (keep, end): (Vec<_>, Vec<_>) = std::mem::take(&mut self.lasting)
             .into_iter()
-            .partition(|it| wanted.contains(&it.condition));
+            .partition(|it| desired.contains(&it.condition));
         self.lasting = keep;
         if !end.is_empty() {
             end.into_iter().try_for_each(|lasting| self.end(lasting))?;
             self.settle()?;
         }
-        let new: Vec<_> = wanted.iter().filter(|it| !self.is_under(**it)).collect();
+        let new: Vec<_> = desired.iter().filter(|it| !self.is_under(**it)).collect();
         for &condition in &new {
             let lasting = self.begin(*condition, pick)?;
             self.story.note(&format!("{condition} begins {}", lasting.on));
@@ -162,7 +162,7 @@ impl World<'_> {
             }
             Condition::NearlyFullDisk => {
                 on = choose(&self.members, pick).doing("find an instance")?;
-                self.leave_room(&on, Some(NEARLY_FULL_MIB))?;
+                self.leave_free_space(&on, Some(NEARLY_FULL_MIB))?;
             }
             Condition::Paused => drop(self.regent(&format!("pause {service} --reason life"))?),
             Condition::Frozen => on = self.freeze()?,
@@ -224,7 +224,7 @@ impl World<'_> {
                 crate::stage::retry(NOTICED, || Ok(fs::remove_dir_all(&repository)?))?;
                 fs::rename(repository.with_extension("away"), repository)?;
             }
-            Condition::NearlyFullDisk => self.leave_room(&on, None)?,
+            Condition::NearlyFullDisk => self.leave_free_space(&on, None)?,
             Condition::Paused => {
                 drop(self.aside(&format!("resume {} --reason life", self.service))?)
             }

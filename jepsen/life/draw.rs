@@ -135,7 +135,7 @@ mod tests {
         for seed in 0..200 {
             let life = draw(seed, &Coverage::default(), &[], |_| true);
             assert_eq!(life, draw(seed, &Coverage::default(), &[], |_| true));
-            assert_eq!(life.flaw(), None);
+            assert_eq!(life.defect(), None);
             let upgrades = life.steps.iter().filter(|it| it.step == Step::UpgradeRegent).count();
             assert_eq!(upgrades, usize::from(life.shape.origin == Origin::Previous));
         }
@@ -148,13 +148,13 @@ mod tests {
         let lives = Vec::from_iter((0..200).map(|seed| draw(seed, &tried, &[], |_| true)));
         for promise in [Condition::Holds, Condition::HardRpo] {
             let count = |is_fault| {
-                let is_wanted = |it: &Move| {
+                let is_match = |it: &Move| {
                     it.step.changes_primary()
                         && it.step.is_fault() == is_fault
                         && it.under.contains(&promise)
                         && it.under.iter().all(|condition| condition.is_policy())
                 };
-                lives.iter().filter(|life| life.steps.iter().any(is_wanted)).count()
+                lives.iter().filter(|life| life.steps.iter().any(is_match)).count()
             };
             let counts = [true, false].map(count);
             assert!(counts.iter().all(|count| *count >= lives.len() / 10), "{promise}: {counts:?}");

@@ -48,7 +48,7 @@ impl World<'_> {
         fs::create_dir(dir)?;
         mount(Some("life"), dir, Some("tmpfs"), MsFlags::empty(), None::<&str>)
             .doing("mount a disk")?;
-        self.leave_room(&instance.id, None)?;
+        self.leave_free_space(&instance.id, None)?;
         said(Command::new("cp").arg("-aT").arg(&aside).arg(dir))?;
         fs::remove_dir_all(aside)?;
         if self.shape.mount_point {
@@ -69,7 +69,7 @@ impl World<'_> {
     }
 
     /// Shrinks the disk of an instance until so many MiB are free; `None` gives it its whole size.
-    pub fn leave_room(&self, name: &str, free_mib: Option<u64>) -> Result {
+    pub fn leave_free_space(&self, name: &str, free_mib: Option<u64>) -> Result {
         let dir = self.instance(name)?.dir;
         let whole = MIB * if self.shape.small_disk { SMALL_MIB } else { LARGE_MIB };
         // The server may write between the look and the change.

@@ -209,12 +209,12 @@ impl World<'_> {
     /// Waits for the end of the repairs that a step has left. Only a condition may keep them open.
     pub fn settle(&mut self) -> Done {
         if self.lasting.iter().any(|lasting| lasting.condition.hinders_standby()) {
-            let is_calm = |world: &Self| {
+            let is_quiet = |world: &Self| {
                 let sound = world.sound();
                 world.streaming().iter().filter(|name| sound.contains(name)).count() + 1
                     >= sound.len()
             };
-            if self.within(SETTLES, is_calm)? || !self.is_under(Condition::FailingStart) {
+            if self.within(SETTLES, is_quiet)? || !self.is_under(Condition::FailingStart) {
                 return self.pass(SETTLES / 6);
             }
             // An instance is down with the setting. The operator takes it back, so that the next step has a

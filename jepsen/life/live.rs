@@ -35,8 +35,8 @@ pub struct Means<'s> {
 /// Runs a life, and returns its record and its directory.
 pub fn live(life: &Life, means: &Means) -> Result<(Record, PathBuf)> {
     let setup = means.setup;
-    if let Some(flaw) = life.flaw() {
-        return fail(format!("cannot run the life: {flaw}"));
+    if let Some(defect) = life.defect() {
+        return fail(format!("cannot run the life: {defect}"));
     }
     let version = said(Command::new(&setup.binary).arg("--version"))?;
     let mut record = Record {

@@ -12,7 +12,7 @@ fn smaller(life: &Life) -> Vec<Life> {
         let is_old = other.shape.origin == Origin::Previous;
         let upgrades = |life: &Life| life.steps.iter().any(|it| it.step == Step::UpgradeRegent);
         let keeps_upgrade = !is_old || upgrades(&other) == upgrades(life);
-        if other != *life && other.flaw().is_none() && keeps_upgrade && !all.contains(&other) {
+        if other != *life && other.defect().is_none() && keeps_upgrade && !all.contains(&other) {
             all.push(other);
         }
     };

@@ -260,7 +260,7 @@ impl Draw<'_> {
                 vec![(&[Role::Leader], Fault::MoveLeader), (&NODES, Fault::Replace)]
             }
             Family::Upgrade => vec![(&SERVERS, Fault::Upgrade { for_good: false })],
-            Family::People => self.of_people(),
+            Family::People => self.operator_fault(),
             Family::Step => self.of_steps(),
         };
         all.retain(|(_, fault)| self.fits(fault));
@@ -285,7 +285,7 @@ impl Draw<'_> {
         ]
     }
 
-    fn of_people(&mut self) -> Vec<(&'static [Role], Fault)> {
+    fn operator_fault(&mut self) -> Vec<(&'static [Role], Fault)> {
         let primary: &[Role] = &[Role::Successor];
         let mut all = vec![
             (primary, Fault::Switchover),

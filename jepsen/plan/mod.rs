@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_named_plan_is_read_and_says_what_it_looks_for() {
+    fn each_named_plan_parses_and_describes_what_it_tests() {
         let plans = Plan::all_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("plans")).unwrap();
         assert!(plans.len() >= 11);
         for plan in plans {

@@ -131,8 +131,9 @@ pub struct Hit {
     pub family: String,
     /// What was done, and to which machines.
     pub what: String,
-    /// When the plan wanted it.
-    pub wanted_ns: u64,
+    /// When the plan scheduled the fault.
+    #[serde(rename = "wanted_ns")]
+    pub planned_ns: u64,
     /// When it was in force.
     pub begun_ns: u64,
     /// When it was over.

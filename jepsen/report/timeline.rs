@@ -16,7 +16,7 @@ const STEP_NS: u64 = 100_000_000;
 /// A short run is stretched to this many pixels.
 const LEAST_WIDTH: u64 = 680;
 const PALE: &str = "#8883";
-const LANE: u64 = 18;
+const TRACK_HEIGHT: u64 = 18;
 /// Consumers of routes ask more often than this, so a longer gap is one without answers.
 const ANSWER_NS: u64 = 1_500_000_000;
 /// Colours that people with each common kind of colour blindness tell apart. None is the red of a violation.
@@ -40,7 +40,7 @@ struct Picture {
 }
 
 /// The pixels that a text needs, with a margin.
-fn room(text: &str) -> u64 {
+fn text_width(text: &str) -> u64 {
     7 * text.chars().count() as u64 + 4
 }
 
@@ -50,7 +50,7 @@ impl Picture {
     }
 
     fn label(&mut self, x: u64, fill: &str, text: &str) {
-        self.right = self.right.max(x + room(text));
+        self.right = self.right.max(x + text_width(text));
         let (x, y, text) = (x + 3, self.y + 11, escaped(text));
         let _ = write!(
             self.svg,
@@ -58,13 +58,13 @@ impl Picture {
         );
     }
 
-    fn lane(&mut self, label: &str) {
-        self.y += LANE;
+    fn track(&mut self, label: &str) {
+        self.y += TRACK_HEIGHT;
         self.label(1, "currentColor", label);
     }
 
     fn heading(&mut self, text: &str) {
-        self.y += LANE + 6;
+        self.y += TRACK_HEIGHT + 6;
         let _ =
             write!(self.svg, r#"<text x="4" y="{}" font-weight="bold">{text}</text>"#, self.y + 12);
     }
@@ -79,7 +79,7 @@ impl Picture {
             r#"<rect x="{left}" y="{y}" width="{width}" height="15" fill="{fill}">
 <title>{tip}</title></rect>"#
         );
-        if !label.is_empty() && room(label) <= width {
+        if !label.is_empty() && text_width(label) <= width {
             let is_light = COLOURS.iter().skip(1).step_by(2).any(|light| *light == fill);
             self.label(left, if is_light { "#000" } else { "#fff" }, label);
         }
@@ -88,18 +88,18 @@ impl Picture {
     fn faults(&mut self, files: &Files) {
         self.heading("faults (pale: no evidence)");
         let mut left: Vec<_> = files.hits.iter().collect();
-        left.sort_by_key(|hit| hit.wanted_ns);
+        left.sort_by_key(|hit| hit.planned_ns);
         while !left.is_empty() {
-            self.lane("");
+            self.track("");
             let mut free_ns = 0;
             left.retain(|hit| {
-                if hit.wanted_ns < free_ns {
+                if hit.planned_ns < free_ns {
                     return true;
                 }
-                free_ns = hit.ended_ns + room(&hit.what) * self.ns_per_pixel;
+                free_ns = hit.ended_ns + text_width(&hit.what) * self.ns_per_pixel;
                 self.label(self.x(hit.ended_ns), "currentColor", &hit.what);
                 let tip = format!("{}: {}{}", hit.what, hit.evidence, hit.missed);
-                self.bar((hit.wanted_ns, hit.ended_ns), PALE, "", &tip);
+                self.bar((hit.planned_ns, hit.ended_ns), PALE, "", &tip);
                 if !hit.evidence.is_empty() {
                     self.bar((hit.begun_ns, hit.ended_ns), "#778", "", &tip);
                 }
@@ -123,18 +123,18 @@ impl Picture {
 
     fn cluster(&mut self, files: &Files) {
         self.heading("nodes");
-        self.lane("leader");
+        self.track("leader");
         for (span, node) in self.states(files, Seen::Leader, "") {
             if let Ok(id @ 1..) = node.parse::<usize>() {
                 self.bar(span, COLOURS[id % COLOURS.len()], node, &format!("node {node} leads"));
             }
         }
-        self.lane("decisions");
+        self.track("decisions");
         for it in files.sightings.iter().filter(|it| it.what == Seen::Operation) {
             self.bar((it.time, it.time + 3 * STEP_NS), "currentColor", "", &it.state);
         }
         if files.sightings.iter().any(|it| it.what == Seen::Pause) {
-            self.lane("the suite paused");
+            self.track("the suite paused");
         }
         for it in files.sightings.iter().filter(|it| it.what == Seen::Pause) {
             let long_ns = it.state.parse::<u64>().unwrap_or(0) * 1_000_000;
@@ -153,7 +153,7 @@ impl Picture {
         );
         let epochs: BTreeSet<_> = files.acknowledged(Workload::Append).map(|op| op.epoch).collect();
         for instance in self.instances.clone() {
-            self.lane(&instance);
+            self.track(&instance);
             for (span, role) in self.states(files, Seen::Instance, &instance) {
                 let fill = if matches!(role, "primary" | "standby") { PALE } else { "url(#down)" };
                 self.bar(span, fill, "", role);
@@ -176,16 +176,16 @@ impl Picture {
 
     fn writes(&mut self, files: &Files) {
         self.heading("acknowledged operations per 100 ms");
-        let mut lanes: BTreeMap<&str, BTreeMap<u64, u64>> = BTreeMap::new();
+        let mut tracks: BTreeMap<&str, BTreeMap<u64, u64>> = BTreeMap::new();
         for workload in [Workload::Append, Workload::Bank, Workload::Election, Workload::Lease] {
             for op in files.acknowledged(workload) {
                 let has_paths = matches!(workload, Workload::Append | Workload::Bank);
-                let lane = lanes.entry(if has_paths { &op.path } else { workload.name() });
-                *lane.or_default().entry(self.x(op.time / STEP_NS * STEP_NS)).or_default() += 1;
+                let track = tracks.entry(if has_paths { &op.path } else { workload.name() });
+                *track.or_default().entry(self.x(op.time / STEP_NS * STEP_NS)).or_default() += 1;
             }
         }
-        for (name, steps) in lanes {
-            self.lane(name);
+        for (name, steps) in tracks {
+            self.track(name);
             let most = steps.values().copied().max().unwrap_or(1);
             let line = |(x, count): (&u64, &u64)| {
                 format!("M{x} {}v-{}", self.y + 15, 1 + 14 * count / most)
@@ -204,7 +204,7 @@ impl Picture {
         self.heading("the primary that each router names");
         let paths: BTreeSet<_> = files.acknowledged(Workload::Routes).map(|op| &op.path).collect();
         for path in paths {
-            self.lane(path);
+            self.track(path);
             let own = files.acknowledged(Workload::Routes).filter(|op| op.path == *path);
             for (span, primary) in stretches(own, ANSWER_NS, |op| op.value["primary"].as_str()) {
                 let at = self.instances.iter().position(|one| Some(one.as_str()) == primary);
@@ -239,7 +239,7 @@ pub fn svg(files: &Files, verdict: &Verdict, epochs: &EpochNames) -> String {
     let instances: BTreeSet<_> = instances.map(|it| it.subject.clone()).collect();
     let (end_ns, instances) = (files.run.ended_ns, Vec::from_iter(instances));
     let names = files.histories.values().flatten().map(|op| &op.path).chain(&instances);
-    let left = names.map(|name| room(name)).fold(120, u64::max);
+    let left = names.map(|name| text_width(name)).fold(120, u64::max);
     let ns_per_pixel = (end_ns / LEAST_WIDTH).clamp(STEP_NS / 10, STEP_NS);
     let mut picture =
         Picture { svg: String::new(), y: 0, end_ns, ns_per_pixel, left, right: 0, instances };
@@ -253,7 +253,7 @@ pub fn svg(files: &Files, verdict: &Verdict, epochs: &EpochNames) -> String {
         picture.routes(files);
     }
     let (width, height) =
-        (picture.x(end_ns).max(picture.right).max(LEAST_WIDTH) + 40, picture.y + 2 * LANE);
+        (picture.x(end_ns).max(picture.right).max(LEAST_WIDTH) + 40, picture.y + 2 * TRACK_HEIGHT);
     let mut svg = format!(
         r##"<svg width="{width}" height="{height}" viewBox="0 0 {width} {height}"
 font-size="11" fill="currentColor"><pattern id="down" width="4" height="4"

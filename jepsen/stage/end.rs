@@ -16,19 +16,19 @@ use crate::error::Result;
 /// The file with the processes that the lab's own file does not name.
 pub(super) const OTHERS: &str = "others.json";
 /// A server maps its segments when it starts, so the first look may come too early.
-const LOOKS: u32 = 2;
+const POLL_COUNT: u32 = 2;
 
 impl Stage {
     /// Shows each new process to the lab, which notes the shared memory of servers. A killed server leaves
     /// that behind, and a rewind or a power cut makes its next start forget it.
     ///
-    /// `looks` counts the looks at each process. A look at all of them would take a tenth of a slow core.
-    pub fn note_shared_memory(&self, looks: &mut BTreeMap<u32, u32>) -> Result {
+    /// `polls` counts the looks at each process. A look at all of them would take a tenth of a slow core.
+    pub fn note_shared_memory(&self, polls: &mut BTreeMap<u32, u32>) -> Result {
         let pids = fs::read_dir("/proc")?.flatten();
         let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        *looks = pids.map(|pid| (pid, looks.get(&pid).map_or(1, |count| count + 1))).collect();
+        *polls = pids.map(|pid| (pid, polls.get(&pid).map_or(1, |count| count + 1))).collect();
         let (lab, instances) = (self.lab(), self.databases().instances);
-        let young = looks.iter().filter(|(_, count)| **count <= LOOKS).map(|(pid, _)| *pid);
+        let young = polls.iter().filter(|(_, count)| **count <= POLL_COUNT).map(|(pid, _)| *pid);
         let of_lab = |pid| {
             instances.iter().find_map(|instance| owned::instance_process(&lab, instance, pid))
         };

@@ -25,7 +25,7 @@ const SERVES: Duration = Duration::from_secs(30);
 const REDUNDANT: Duration = Duration::from_secs(90);
 /// The product gets this long to do without an approval.
 const OPERATOR: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Among the rules that a yes overrides: the proof that the old primary has ended.
 const UNPROVEN: &str = "unproven-fence";
 
@@ -59,7 +59,7 @@ impl Stage {
                 // Most often there is no question.
                 drop(self.approve());
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 

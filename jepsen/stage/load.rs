@@ -338,7 +338,7 @@ fn read_all(stage: &Stage, lists: &[(Scope, Lists)], journal: &Journal) -> Resul
     if let (Layout::Valkey, [(_, lists)]) = (stage.plan.layout, lists) {
         let servers = valkey::Servers::of(stage.databases());
         let mut link = valkey::Link::new(servers, valkey::Way::Hosts, LAST_READS);
-        super::soon(LAST_READS, || stage.runtime.block_on(link.look()));
+        super::soon(LAST_READS, || stage.runtime.block_on(link.probe_server()));
         let has_read = stage.runtime.block_on(append::read_all(link, lists, journal));
         return has_read.then_some(()).doing("do the last reads");
     }

@@ -49,7 +49,7 @@ pub const LEASE: &str = "jepsen/lease";
 pub const DNS: (u16, &str) = (5353, "db.test");
 /// No verb of a fault takes longer.
 const VERB_S: u64 = 40;
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A lab for one run.
 pub struct Stage {
@@ -237,7 +237,7 @@ pub fn retry<T>(within: Duration, mut attempt: impl FnMut() -> Result<T>) -> Res
     loop {
         match attempt() {
             Err(_) if began.elapsed() < within && !interrupt::has_come() => {
-                std::thread::sleep(LOOK.max(began.elapsed() / 20));
+                std::thread::sleep(POLL_INTERVAL.max(began.elapsed() / 20));
             }
             done => return done,
         }
@@ -251,7 +251,7 @@ pub fn soon(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
         if began.elapsed() > within {
             return false;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     true
 }

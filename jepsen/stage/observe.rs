@@ -20,7 +20,7 @@ use super::Stage;
 use crate::error::Result;
 use crate::plan::Layout;
 
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_millis(10);
 /// The suite notes when it gets no processor time for this long.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -40,22 +40,24 @@ pub struct Observer {
 impl Observer {
     /// Observes until [`Observer::end`]. Each kind has a thread, because a stalled disk can block a look.
     pub fn watch(&self, stage: &Stage) {
-        let repeat = |every: Duration, look: &dyn Fn()| {
+        let repeat = |every: Duration, poll: &dyn Fn()| {
             while !self.is_over.load(Ordering::Relaxed) {
-                look();
+                poll();
                 std::thread::sleep(every);
             }
         };
-        let looks = Mutex::default();
+        let polls = Mutex::default();
         std::thread::scope(|scope| {
-            scope.spawn(|| repeat(LOOK, &|| self.look_at_instances(stage)));
+            scope.spawn(|| repeat(POLL_INTERVAL, &|| self.poll_instances(stage)));
             scope.spawn(|| {
-                repeat(4 * LOOK, &|| stage.must(stage.note_shared_memory(&mut looks.lock())))
+                repeat(4 * POLL_INTERVAL, &|| {
+                    stage.must(stage.note_shared_memory(&mut polls.lock()))
+                })
             });
             scope.spawn(|| repeat(Duration::ZERO, &|| self.feel_pulse(stage)));
-            let client = stage.client(&stage.lab().endpoints(), 4 * LOOK);
+            let client = stage.client(&stage.lab().endpoints(), 4 * POLL_INTERVAL);
             if let Ok(client) = &client {
-                repeat(LOOK, &|| {
+                repeat(POLL_INTERVAL, &|| {
                     let status = stage.runtime.block_on(client.status());
                     self.note(
                         stage,
@@ -104,7 +106,7 @@ impl Observer {
         }
     }
 
-    fn look_at_instances(&self, stage: &Stage) {
+    fn poll_instances(&self, stage: &Stage) {
         let seen = stage.runtime.block_on(regent_lab::databases::view(&stage.lab()));
         for instance in seen.into_iter().flat_map(|seen| seen.instances) {
             let state = if instance.healthy {

@@ -65,7 +65,7 @@ fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::LabPl
     Ok(regent_lab::LabPlan { regions, delays: vec![delay], profile: Profile::Wan, ..lab })
 }
 
-fn wanted(plan: &Plan) -> DatabaseOptions {
+fn desired(plan: &Plan) -> DatabaseOptions {
     DatabaseOptions {
         engine: if plan.layout == Layout::Valkey { LabEngine::Valkey } else { LabEngine::Postgres },
         instances: counts(match plan.layout {
@@ -91,13 +91,13 @@ impl Stage {
     /// Makes the lab of a plan in `base`, and waits until it is healthy. After an error,
     /// [`super::clean`] removes what was made.
     pub fn up(plan: &Plan, setup: &Setup, run: &Path, base: &Path, clock: Clock) -> Result<Self> {
-        let (runtime, wanted) = (tokio::runtime::Handle::current(), wanted(plan));
-        let mut ground = Prerequisites::detect(&wanted)?;
+        let (runtime, desired) = (tokio::runtime::Handle::current(), desired(plan));
+        let mut ground = Prerequisites::detect(&desired)?;
         if plan.layout == Layout::Sites {
             ground.bin_dir =
                 setup.sites_postgres.clone().doing("make sites without --sites-postgres")?;
         }
-        let mut stage = Self::lay_out(plan, setup, [run, base], &wanted, &ground, clock)?;
+        let mut stage = Self::lay_out(plan, setup, [run, base], &desired, &ground, clock)?;
         for name in HOLDERS {
             Machine::make(stage.machine(name).dir, &setup.mutant)?;
         }
@@ -120,14 +120,14 @@ impl Stage {
         plan: &Plan,
         setup: &Setup,
         [run, base]: [&Path; 2],
-        wanted: &DatabaseOptions,
+        desired: &DatabaseOptions,
         ground: &Prerequisites,
         clock: Clock,
     ) -> Result<Self> {
         let (runtime, nodes) =
             (tokio::runtime::Handle::current(), (1..=3).map(|id| format!("node-{id}")));
         for name in nodes
-            .chain((0..wanted.instances.total as usize).map(|at| wanted.engine.instance_name(at)))
+            .chain((0..desired.instances.total as usize).map(|at| desired.engine.instance_name(at)))
         {
             Machine::make(base.join("machines").join(name), &setup.mutant)?;
         }
@@ -135,7 +135,7 @@ impl Stage {
         fs::create_dir(base.join("logs"))?;
         fs::set_permissions(base.join("logs"), Permissions::from_mode(0o755))?;
         let (mut lab, _) = runtime.block_on(regent_lab::up(&lab_plan(plan, setup, base)?))?;
-        runtime.block_on(databases::prepare_instances(&mut lab, wanted, ground, &|_| {}))?;
+        runtime.block_on(databases::prepare_instances(&mut lab, desired, ground, &|_| {}))?;
         for node in &lab.nodes {
             symlink(&node.log, base.join("logs").join(format!("{}.log", node.machine_name())))?;
         }

@@ -40,8 +40,8 @@ fn paths_are_relative_to_the_file_and_defaults_are_the_protocols() {
 }
 
 #[test]
-fn routers_are_told_an_address_that_is_one_elsewhere_too() {
-    let told = |address: &str, advertise: Option<&str>| {
+fn routers_receive_an_address_that_is_reachable_from_other_hosts() {
+    let reported = |address: &str, advertise: Option<&str>| {
         HttpConfig {
             address: address.into(),
             advertise: advertise.map(Into::into),
@@ -49,9 +49,12 @@ fn routers_are_told_an_address_that_is_one_elsewhere_too() {
         }
         .advertised_address()
     };
-    assert_eq!(told("10.0.0.1:8008", None), "10.0.0.1:8008");
-    assert_eq!((told("0.0.0.0:8008", None), told("[::]:81", None)), (":8008".into(), ":81".into()));
-    assert_eq!(told("0.0.0.0:8008", Some("db1.lan:80")), "db1.lan:80");
+    assert_eq!(reported("10.0.0.1:8008", None), "10.0.0.1:8008");
+    assert_eq!(
+        (reported("0.0.0.0:8008", None), reported("[::]:81", None)),
+        (":8008".into(), ":81".into())
+    );
+    assert_eq!(reported("0.0.0.0:8008", Some("db1.lan:80")), "db1.lan:80");
     let any = |address: &str| {
         HttpConfig { address: address.into(), ..HttpConfig::default() }
             .advertised_address_for_port(81)

@@ -8,7 +8,7 @@ use regent_formats::Format;
 use crate::state::file::AgentStateFile;
 
 #[test]
-fn notebooks_are_read_and_written_as_each_release_did() {
+fn agent_state_files_are_read_and_written_as_each_release_did() {
     let name = format!("regent-formats-notebook-{}", std::process::id());
     let dir = std::env::temp_dir().join(name);
     let encode = |book: &AgentState| {

@@ -129,18 +129,18 @@ mod tests {
     const MS: fn(u64) -> Duration = Duration::from_millis;
 
     #[test]
-    fn senses_of_different_intervals_meet_on_the_beat_and_none_waits_longer_than_it_may() {
-        let beat = Ticker::new(MS(200));
+    fn probes_with_different_intervals_share_a_tick_and_none_waits_too_long() {
+        let ticker = Ticker::new(MS(200));
         for (poll_mode, period) in [(PollingMode::Busy, 200), (PollingMode::Idle, 290)] {
-            beat.set_poll_mode(poll_mode, false);
+            ticker.set_poll_mode(poll_mode, false);
             for most in [MS(period), MS(300), MS(1_000)] {
                 let before = Instant::now();
-                let at = beat.last_tick_within(most);
-                assert_eq!((at - beat.origin).as_nanos() % MS(period).as_nanos(), 0);
+                let at = ticker.last_tick_within(most);
+                assert_eq!((at - ticker.origin).as_nanos() % MS(period).as_nanos(), 0);
                 assert!(at > before + most - MS(period) && at <= Instant::now() + most);
             }
         }
         let before = Instant::now();
-        assert!(beat.last_tick_within(MS(50)) >= before + MS(50));
+        assert!(ticker.last_tick_within(MS(50)) >= before + MS(50));
     }
 }

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_of_time_is_written_in_a_unit_people_can_compare() {
+    fn a_duration_is_rounded_to_a_readable_unit() {
         assert_eq!(format_rounded(12), "12ms");
         assert_eq!(format_rounded(61_000), "61s");
         assert_eq!(format_rounded(180 * 60_000), "3h");

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_draft_replaces_the_earlier_file_only_when_it_is_finished() -> io::Result<()> {
+    fn a_staged_file_replaces_the_earlier_file_only_when_it_is_finished() -> io::Result<()> {
         let dir = std::env::temp_dir().join(format!("regent-draft-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let (path, link) = (dir.join("audit"), dir.join("link"));
@@ -168,7 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn a_second_draft_is_refused_and_the_draft_of_a_killed_command_is_replaced() -> io::Result<()> {
+    fn a_second_staged_file_is_refused_but_one_left_by_a_killed_command_is_replaced()
+    -> io::Result<()> {
         let path = std::env::temp_dir().join(format!("regent-drafts-{}", std::process::id()));
         fs::write(unfinished_path(&path), "left by a command that was killed")?;
         let first = StagedFile::create_next_to(&path)?;

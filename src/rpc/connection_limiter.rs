@@ -195,11 +195,11 @@ mod tests {
 
     /// One more connection from `address`; what was told to go goes. Its seat, unless it must wait.
     fn enter(
-        room: &Arc<ConnectionLimiter>,
+        shared_limiter: &Arc<ConnectionLimiter>,
         all: &mut Vec<(u8, ConnectionSlot)>,
         address: u8,
     ) -> bool {
-        let mut entering = Box::pin(room.acquire(from(address)));
+        let mut entering = Box::pin(shared_limiter.acquire(from(address)));
         let entered = entering.as_mut().now_or_never().or_else(|| {
             all.retain(|(_, slot)| !must_go(slot));
             entering.as_mut().now_or_never()
@@ -215,28 +215,28 @@ mod tests {
 
     #[tokio::test]
     async fn a_crowd_from_one_address_pushes_out_itself() {
-        let (room, mut all) = (ConnectionLimiter::new(4), Vec::new());
-        assert!(enter(&room, &mut all, 2));
+        let (shared_limiter, mut all) = (ConnectionLimiter::new(4), Vec::new());
+        assert!(enter(&shared_limiter, &mut all, 2));
         for _ in 0..50 {
-            assert!(enter(&room, &mut all, 1));
-            assert!(room.count() <= 4);
+            assert!(enter(&shared_limiter, &mut all, 1));
+            assert!(shared_limiter.count() <= 4);
         }
         assert_eq!(who(&all), [2, 1, 1, 1]);
-        assert!(enter(&room, &mut all, 3));
+        assert!(enter(&shared_limiter, &mut all, 3));
         assert_eq!(who(&all), [2, 1, 1, 3]);
     }
 
     #[tokio::test]
     async fn a_connection_that_waits_for_this_process_is_never_sent_away() {
-        let (room, mut all) = (ConnectionLimiter::new(2), Vec::new());
-        assert!(enter(&room, &mut all, 1) && enter(&room, &mut all, 1));
+        let (shared_limiter, mut all) = (ConnectionLimiter::new(2), Vec::new());
+        assert!(enter(&shared_limiter, &mut all, 1) && enter(&shared_limiter, &mut all, 1));
         all[0].1.set_protected(true);
-        assert!(enter(&room, &mut all, 2));
+        assert!(enter(&shared_limiter, &mut all, 2));
         assert_eq!(who(&all), [1, 2]);
         all[1].1.set_protected(true);
-        assert!(!enter(&room, &mut all, 3), "no connection is idle");
+        assert!(!enter(&shared_limiter, &mut all, 3), "no connection is idle");
         all[0].1.set_protected(false);
-        assert!(enter(&room, &mut all, 3));
+        assert!(enter(&shared_limiter, &mut all, 3));
         assert_eq!(who(&all), [2, 3]);
     }
 

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_soft_limit_rises_as_far_as_it_is_wanted_and_allowed_and_never_falls() {
+    fn the_soft_limit_rises_as_far_as_requested_and_allowed_and_never_falls() {
         let before = getrlimit(Resource::Nofile);
         let soft = before.current.expect("a limit");
         assert_eq!(raise_limit(soft - 1) as u64, soft);

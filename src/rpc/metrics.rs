@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_page_without_deprecated_series_is_in_the_text_format() {
-        let wanted = format!("{KEPT}# HELP b_total Time.\n# TYPE b_total counter\n{NEW}");
-        assert_eq!(scrape(Some("x=1&deprecated=false")), wanted);
+        let expected = format!("{KEPT}# HELP b_total Time.\n# TYPE b_total counter\n{NEW}");
+        assert_eq!(scrape(Some("x=1&deprecated=false")), expected);
     }
 }

@@ -52,14 +52,14 @@ mod tests {
 
     #[test]
     fn the_scheme_chooses_the_variable() {
-        for (url, variables, wanted) in [
+        for (url, variables, expected) in [
             ("http://am", "https_proxy=s;HTTP_PROXY=h", None),
             ("http://am", "http_proxy=h;all_proxy=a", Some("h")),
             ("http://am", "http_proxy=;ALL_PROXY=a", Some("a")),
             ("https://am", "ALL_PROXY=a;HTTPS_PROXY=s;http_proxy=h", Some("s")),
             ("https://127.0.0.1", "https_proxy=s", None),
         ] {
-            assert_eq!(chosen(url, variables).as_deref(), wanted, "{url} {variables}");
+            assert_eq!(chosen(url, variables).as_deref(), expected, "{url} {variables}");
         }
     }
 

@@ -35,9 +35,9 @@ fn an_envoy_says_where_it_is_and_where_it_listens() {
     assert_eq!(client.locality.to_string(), "eu/a/h");
     let listens: Vec<_> =
         client.listen_addresses.iter().map(|(name, at)| format!("{name} {at}")).collect();
-    let wanted =
+    let expected =
         ["orders.write 127.0.0.1:6432", "orders.read [::1]:6433", "stock.read 127.0.0.1:6434"];
-    assert_eq!(listens, wanted);
+    assert_eq!(listens, expected);
 }
 
 #[test]
@@ -85,8 +85,8 @@ fn what_cannot_be_read_is_refused_with_its_path() {
         (service("a", map(&[("read", text("db:1"))])), "….a.read: \"db:1\" is not an IP address"),
         (service("a", twice), "….a.read: a.write already listens on 127.0.0.1:1"),
     ];
-    for (regent, wanted) in cases {
-        let error = XdsClient::of(&envoy(regent)).expect_err(wanted).to_string();
-        assert!(error.contains(wanted.trim_start_matches('…')), "{error} is not {wanted}");
+    for (regent, expected) in cases {
+        let error = XdsClient::of(&envoy(regent)).expect_err(expected).to_string();
+        assert!(error.contains(expected.trim_start_matches('…')), "{error} is not {expected}");
     }
 }

@@ -175,11 +175,11 @@ async fn what_is_wrong_with_a_request_ends_its_stream_with_a_clear_status() {
         (ask(&[&"x".repeat(2_000)], ""), Code::InvalidArgument),
         (ask(&[&huge], ""), Code::OutOfRange),
     ];
-    for (request, wanted) in cases {
+    for (request, expected) in cases {
         let (asks, mut answers) = open(&mut peer).await;
         asks.send(request).await.expect("the stream is open");
         let status = next(&mut answers).await.expect_err("it ends");
-        assert_eq!(status.code(), wanted, "{status:?}");
+        assert_eq!(status.code(), expected, "{status:?}");
     }
     let nameless = Request::new(futures::stream::pending());
     let status = peer.stream_aggregated_resources(nameless).await.expect_err("it is not let in");

@@ -49,11 +49,11 @@ pub fn person(cluster: &Cluster, role: AccessRole, name: &str, line: &str) -> Co
 }
 
 #[track_caller]
-pub fn says(cluster: &Cluster, (role, name): (AccessRole, &str), line: &str, wanted: &str) {
+pub fn says(cluster: &Cluster, (role, name): (AccessRole, &str), line: &str, expected: &str) {
     let Output { stdout, stderr, .. } = person(cluster, role, name, line).output().unwrap();
     let said = String::from_utf8([stdout, stderr].concat()).unwrap();
     println!("{name}$ regent {line}\n{said}");
-    assert!(crate::cluster::has_words(&said, wanted), "{wanted:?} is missing");
+    assert!(crate::cluster::has_words(&said, expected), "{expected:?} is missing");
 }
 
 /// A mail program and a power switch that write into files beside them.
@@ -138,7 +138,7 @@ async fn bad_requests_change_nothing(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone() {
+async fn two_approvers_and_a_fence_hook_move_a_service_out_of_a_lost_region() {
     let mut cluster = Cluster::up("approvals", 3).await;
     let dir = cluster.scratch.path().to_owned();
     cluster.configure(&hooks(&dir, MAIL, POWER)).await;
@@ -257,10 +257,10 @@ async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
     let (shared, mut tasks) = (SimulatedServiceState::new(), JoinSet::new());
     let instances = start(&cluster, &shared, &mut tasks).await;
     lose_eu(&shared, &instances);
-    let step = async |wanted: &str| {
+    let step = async |expected: &str| {
         let mut line = None;
-        until(wanted, async || {
-            line = suggested(&cluster, &["status"]).filter(|it| it.contains(wanted));
+        until(expected, async || {
+            line = suggested(&cluster, &["status"]).filter(|it| it.contains(expected));
             line.is_some()
         })
         .await;

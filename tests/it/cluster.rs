@@ -234,7 +234,7 @@ pub async fn marks(client: &Client, prefix: &str) -> Vec<String> {
 }
 
 /// Whether a screen has these words in a row. Where a table wraps them depends on its other cells.
-pub fn has_words(screen: &str, wanted: &str) -> bool {
+pub fn has_words(screen: &str, expected: &str) -> bool {
     let flat = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    flat(screen).contains(&flat(wanted))
+    flat(screen).contains(&flat(expected))
 }

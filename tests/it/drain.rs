@@ -15,7 +15,7 @@ use crate::writers::{Writers, assert_all_there, assert_same_state};
 const LONGEST_GAP: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_told_to_stop_hands_over_first_and_ends_with_exit_code_0() {
+async fn a_leader_asked_to_stop_transfers_leadership_first_and_exits_with_code_0() {
     let mut cluster = Cluster::up("drain", 3).await;
     let writers = Writers::start(&cluster, 2);
     // The leader must be a process of the test's own, for its exit code.

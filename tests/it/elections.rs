@@ -73,14 +73,14 @@ async fn a_lead_asked_for_once_is_resigned_by_its_session_and_nonce() {
     assert!(cluster.json(&["election", "list"]).to_string().contains("nightly"));
 
     // The command runs while the lease is held, knows its epoch, and its failure is the verb's.
-    let told = cluster.scratch.path().join("told");
-    let script = format!("echo $REGENT_ELECTION $REGENT_EPOCH >{}; exit 7", told.display());
+    let reported = cluster.scratch.path().join("told");
+    let script = format!("echo $REGENT_ELECTION $REGENT_EPOCH >{}; exit 7", reported.display());
     let run = ["election", "campaign", "nightly", "--exec", "sh", "-c", &script];
     let out = cluster.verb(&run);
     assert_eq!(out.status.code(), Some(1), "{}", text(&out));
     assert!(text(&out).contains("exit status: 7"), "{}", text(&out));
-    let told = std::fs::read_to_string(told).unwrap();
-    let (election, epoch) = told.trim().split_once(' ').unwrap();
+    let reported = std::fs::read_to_string(reported).unwrap();
+    let (election, epoch) = reported.trim().split_once(' ').unwrap();
     assert_eq!(election, "nightly");
     let before = held["epoch"]["revision"].as_u64().unwrap();
     assert!(epoch.split_once('.').unwrap().1.parse::<u64>().unwrap() > before, "S3: {epoch}");

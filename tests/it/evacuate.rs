@@ -144,7 +144,7 @@ async fn thirty_services_are_each_down_once_and_no_longer_than_their_own_switcho
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn people_resume_a_move_leave_a_service_out_and_open_the_zone_again() {
+async fn operators_resume_a_move_skip_a_service_and_reopen_the_zone() {
     let (cluster, mut tasks) = (Cluster::up("moves", 1).await, JoinSet::new());
     let services = [declare(&cluster, 0, &mut tasks).await, declare(&cluster, 1, &mut tasks).await];
     let at_home = || services.each_ref().map(|instances| instances[0].0.is_writable());

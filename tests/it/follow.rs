@@ -49,14 +49,14 @@ impl Follow {
         Self { child, lines, seen: Vec::new() }
     }
 
-    /// The next line that `wanted` says yes to.
-    pub fn line(&mut self, wanted: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
+    /// The next line that `expected` says yes to.
+    pub fn line(&mut self, expected: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
         loop {
             let line = self.lines.recv_timeout(PATIENCE);
             let line = line.unwrap_or_else(|e| panic!("{e} after {:?}", self.seen));
             let value = serde_json::from_str(&line).unwrap_or_else(|e| panic!("{e}: {line}"));
             self.seen.push(line);
-            if wanted(&value) {
+            if expected(&value) {
                 return value;
             }
         }

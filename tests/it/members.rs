@@ -23,8 +23,8 @@ fn text(out: &std::process::Output) -> String {
 pub fn add(cluster: &mut Cluster) -> u64 {
     let ports = regent_lab::ports::find_free(2).unwrap();
     let (grpc, http) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-    let told = ["--address", &grpc, "--http-address", &http, "--zone", "d"];
-    let added = cluster.json(&[&["members", "add"], &told[..]].concat());
+    let reported = ["--address", &grpc, "--http-address", &http, "--zone", "d"];
+    let added = cluster.json(&[&["members", "add"], &reported[..]].concat());
     let id = added["node"].as_u64().unwrap();
     let dir = cluster.lab.dir.join(format!("node-{id}"));
     let node = LabNode {

@@ -81,12 +81,12 @@ async fn the_loss_of_a_zone_is_one_message_and_a_refused_message_does_not_block_
         shared.mark_killed(&primary.name);
     }
     until("three attempts", async || inbox.attempts().len() >= 3).await;
-    let (told, status) = (inbox.attempts().remove(0).json, cluster.json(&["notify", "status"]));
+    let (reported, status) = (inbox.attempts().remove(0).json, cluster.json(&["notify", "status"]));
     assert!(
-        told["data"]["title"].as_str().unwrap().starts_with("zone a does not answer: 8 "),
-        "{told}"
+        reported["data"]["title"].as_str().unwrap().starts_with("zone a does not answer: 8 "),
+        "{reported}"
     );
-    assert_eq!(told["data"]["services"].as_array().unwrap().len(), 8);
+    assert_eq!(reported["data"]["services"].as_array().unwrap().len(), 8);
     assert_eq!(status["receivers"][0]["pending"], 1, "{status}");
 
     let other = declare(&cluster, 9, &mut tasks).await;

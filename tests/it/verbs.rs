@@ -66,12 +66,12 @@ fn the_completion_script_is_one_that_bash_accepts_and_that_knows_the_verbs() {
     let scratch = Scratch::new("completions");
     let file = scratch.path().join("regent.bash");
     std::fs::write(&file, script).unwrap();
-    for (words, wanted) in
+    for (words, expected) in
         [(&["regent", "memb"][..], "members"), (&["regent", "members", "mak"], "make-voter")]
     {
         let out = Command::new("bash").arg("--norc").arg(&file).args(words).output().unwrap();
         let said = String::from_utf8_lossy(&out.stdout).into_owned();
-        assert_eq!(said.trim(), wanted, "{}", String::from_utf8_lossy(&out.stderr));
+        assert_eq!(said.trim(), expected, "{}", String::from_utf8_lossy(&out.stderr));
     }
 }
 

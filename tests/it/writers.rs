@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, mark, marks, until};
 const STEP: u64 = 50;
 
 /// When the last write was acknowledged, and the longest time between two of them.
-struct Pace {
+struct WriteRate {
     last: Instant,
     longest: Duration,
 }
@@ -24,7 +24,7 @@ struct Pace {
 pub struct Writers {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
-    pace: Arc<Mutex<Pace>>,
+    write_rate: Arc<Mutex<WriteRate>>,
     tasks: Vec<tokio::task::JoinHandle<Written>>,
 }
 
@@ -44,12 +44,13 @@ impl Writers {
     pub fn of(clients: impl Iterator<Item = Client>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicU64::new(0));
-        let pace = Arc::new(Mutex::new(Pace { last: Instant::now(), longest: Duration::ZERO }));
+        let write_rate =
+            Arc::new(Mutex::new(WriteRate { last: Instant::now(), longest: Duration::ZERO }));
         let tasks = clients
             .enumerate()
             .map(|(writer, client)| {
-                let (stop, count, pace) =
-                    (Arc::clone(&stop), Arc::clone(&count), Arc::clone(&pace));
+                let (stop, count, write_rate) =
+                    (Arc::clone(&stop), Arc::clone(&count), Arc::clone(&write_rate));
                 tokio::spawn(async move {
                     let mut written = Written::default();
                     for number in 0_u64.. {
@@ -63,15 +64,15 @@ impl Writers {
                         }
                         written.acknowledged.push(name);
                         count.fetch_add(1, Ordering::Relaxed);
-                        let mut pace = pace.lock().unwrap();
-                        pace.longest = pace.longest.max(pace.last.elapsed());
-                        pace.last = Instant::now();
+                        let mut write_rate = write_rate.lock().unwrap();
+                        write_rate.longest = write_rate.longest.max(write_rate.last.elapsed());
+                        write_rate.last = Instant::now();
                     }
                     written
                 })
             })
             .collect();
-        Self { stop, count, pace, tasks }
+        Self { stop, count, write_rate, tasks }
     }
 
     /// Waits until `more` further writes were acknowledged. Each [`STEP`] has its deadline. One for all of
@@ -87,8 +88,8 @@ impl Writers {
 
     /// The longest time between two acknowledgements since the last call.
     pub fn longest_gap(&self) -> Duration {
-        let mut pace = self.pace.lock().unwrap();
-        std::mem::take(&mut pace.longest).max(pace.last.elapsed())
+        let mut write_rate = self.write_rate.lock().unwrap();
+        std::mem::take(&mut write_rate.longest).max(write_rate.last.elapsed())
     }
 
     /// Stops; everything that was acknowledged.

@@ -82,7 +82,7 @@ pub struct State {
     latch: bool,
     latch_on_disk: bool,
     /// Whether it ever knew.
-    told: bool,
+    is_notified: bool,
     restarts: u8,
 }
 
@@ -169,7 +169,7 @@ impl Model for Certificate {
             left: 0,
             latch: false,
             latch_on_disk: false,
-            told: false,
+            is_notified: false,
             restarts: 0,
         };
         (1..=3).map(first).collect()
@@ -196,7 +196,7 @@ impl Model for Certificate {
         } else if state.granted.is_none() {
             next.push(Action::Grant);
         }
-        if state.cut && !state.told {
+        if state.cut && !state.is_notified {
             next.push(Action::Hear);
         }
         if state.restarts == 0 {
@@ -220,7 +220,7 @@ impl Model for Certificate {
             Action::Cut => next.cut = true,
             Action::Grant => next.granted = Some(0),
             Action::Hear => {
-                next.told = true;
+                next.is_notified = true;
                 next.left = 0;
                 next.latch = self.keep(Rule::Latch);
                 next.latch_on_disk = next.latch && self.keep(Rule::LatchOnDisk);
@@ -239,7 +239,7 @@ impl Model for Certificate {
             Property::always(STALE, |_, state: &State| {
                 !state.serves() || state.granted.is_none_or(|ticks| ticks < TTL + PAUSE)
             }),
-            Property::always(CLOSED, |_, state: &State| !(state.serves() && state.told)),
+            Property::always(CLOSED, |_, state: &State| !(state.serves() && state.is_notified)),
         ];
         if self.off.is_none() {
             properties

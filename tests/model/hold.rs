@@ -63,7 +63,7 @@ struct Renewal {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     /// The agent's policy has a limit.
-    told: bool,
+    is_notified: bool,
     sent: Vec<Renewal>,
     /// The first renewal of this start of the agent.
     first: usize,
@@ -120,7 +120,8 @@ impl Hold {
 
     fn is_limited(self, state: &State) -> bool {
         let open = &state.sent[state.answered.unwrap_or(state.first)..];
-        state.told || self.keeps(Rule::PromiseBinds) && open.iter().any(|one| one.names_limit)
+        state.is_notified
+            || self.keeps(Rule::PromiseBinds) && open.iter().any(|one| one.names_limit)
     }
 
     fn takes_lapse(self, state: &State) -> bool {
@@ -171,10 +172,10 @@ impl Model for Hold {
         let (mut next, limited) = (state.clone(), self.is_limited(state));
         match action {
             Action::Tick => next.tick(),
-            Action::Tell => next.told = !state.told,
+            Action::Tell => next.is_notified = !state.is_notified,
             Action::Send if state.sent.len() < RENEWALS => {
                 let armed = state.deadline.is_some() || !self.keeps(Rule::NamedWhenArmed);
-                let names_limit = state.told && armed;
+                let names_limit = state.is_notified && armed;
                 next.sent.push(Renewal { age: 0, names_limit, is_committed: false });
             }
             Action::Commit(at) if !state.fenced && state.last.is_none_or(|last| last.0 < at) => {

@@ -25,7 +25,7 @@ pub const SERVES: &str = "Q a primary that has lost only the nodes keeps its rig
 /// The fifth invariant.
 pub const REACHED: &str = "Q a primary that both standbys reach is not fenced";
 
-const BEAT: u8 = 3;
+const HEARTBEAT: u8 = 3;
 const PING_WITHIN: u8 = 1;
 const CALL_WITHIN: u8 = 2;
 const SILENT_AFTER: u8 = 6;
@@ -84,7 +84,7 @@ impl Outage {
     /// The shortest one that does not.
     pub const LATE: Self = Self { ticks: CALL_WITHIN, loses_reports: false };
     /// The longest one that an agent without a rest sits out.
-    pub const LONG: Self = Self { ticks: SILENT_AFTER - BEAT, loses_reports: true };
+    pub const LONG: Self = Self { ticks: SILENT_AFTER - HEARTBEAT, loses_reports: true };
 }
 
 /// A lasting fault.
@@ -222,15 +222,15 @@ impl Rest {
         let way = if self.has(Rule::Near) { 1 } else { CALL_WITHIN + 1 };
         let is_called = it.call.take_if(|age| is_lost || is_up && *age >= way).is_some();
         if it.dead.is_none() {
-            if at == 0 || it.pinged == BEAT && is_answered {
+            if at == 0 || it.pinged == HEARTBEAT && is_answered {
                 it.pinged = 0;
             }
-            let doubts = it.pinged == BEAT + PING_WITHIN && self.has(Rule::DoubtsReported);
+            let doubts = it.pinged == HEARTBEAT + PING_WITHIN && self.has(Rule::DoubtsReported);
             let answers = is_called && is_up && it.rests && self.has(Rule::Answered);
             let has_news = doubts || answers || has_crashed && !it.fact.has_crashed;
             it.rests &= !has_news;
-            if has_news || it.sent >= if it.rests { REST[at] } else { BEAT } {
-                let misses = (it.pinged >= BEAT + PING_WITHIN).then_some(it.pinged);
+            if has_news || it.sent >= if it.rests { REST[at] } else { HEARTBEAT } {
+                let misses = (it.pinged >= HEARTBEAT + PING_WITHIN).then_some(it.pinged);
                 (it.sent, it.report) = (0, Some(Report { rests: it.rests, has_crashed, misses }));
             }
         }
@@ -249,16 +249,16 @@ impl Rest {
             (state.renewed, state.right) = (0, 0);
             return;
         }
-        state.renewed = (state.renewed + 1).min(RENEWAL_LATE + BEAT);
+        state.renewed = (state.renewed + 1).min(RENEWAL_LATE + HEARTBEAT);
         state.right = (state.right + 1).min(RIGHT_LASTS);
         let commits = !state.agents[0].rests || self.has(Rule::Certified);
         let has_standby = !state.is_cut || state.agents[2].dead.is_none();
-        if commits && has_standby && state.renewed == RENEWAL_LATE + BEAT {
-            state.right = BEAT;
+        if commits && has_standby && state.renewed == RENEWAL_LATE + HEARTBEAT {
+            state.right = HEARTBEAT;
         }
     }
 
-    fn look(self, state: &mut State) {
+    fn poll(self, state: &mut State) {
         let has_doubt = state.fresh().any(|it| it.fact.misses.is_some() || it.fact.has_crashed);
         if has_doubt && self.has(Rule::Called) {
             for it in state.agents.iter_mut().filter(|it| it.fact.rests) {
@@ -288,13 +288,13 @@ impl Rest {
         };
         self.certify(state);
         (0..REST.len()).for_each(|at| self.turn(state, at, action));
-        self.look(state);
+        self.poll(state);
         Some(())
     }
 
     /// By how much the outage may delay a fence. A lost report is made up for by the next one.
     fn delay(self) -> u8 {
-        self.outage.ticks + if self.outage.loses_reports { BEAT } else { 0 }
+        self.outage.ticks + if self.outage.loses_reports { HEARTBEAT } else { 0 }
     }
 }
 
@@ -305,9 +305,16 @@ impl Model for Rest {
     fn init_states(&self) -> Vec<State> {
         let rests = self.rests;
         let at = |phase: u8| {
-            let age = if rests { phase } else { phase % BEAT };
+            let age = if rests { phase } else { phase % HEARTBEAT };
             let fact = Report { rests, ..Report::default() };
-            Agent { rests, fact, pinged: phase % BEAT, sent: age, heard: age, ..Agent::default() }
+            Agent {
+                rests,
+                fact,
+                pinged: phase % HEARTBEAT,
+                sent: age,
+                heard: age,
+                ..Agent::default()
+            }
         };
         let state = |phase| State { agents: [at(0), at(0), at(phase)], ..State::default() };
         [0, 4, 8].map(state).into()

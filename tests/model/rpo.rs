@@ -106,7 +106,7 @@ impl Rpo {
     }
 
     /// Ticks for which commits may still return; `None`: no witness binds.
-    fn room(self, state: &State) -> Option<u8> {
+    fn headroom(self, state: &State) -> Option<u8> {
         let open = state.sent[state.answered..].iter().filter(|_| self.keeps(Rule::PromiseBinds));
         let lags = members(open.fold(state.named, |all, set| all | set)).map(|at| state.lag[at]);
         let lag = if self.keeps(Rule::EachWitness) { lags.max() } else { lags.min() }?;
@@ -153,9 +153,9 @@ impl Model for Rpo {
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        let (mut next, room) = (state.clone(), self.room(state));
-        let open_room = room.filter(|_| !state.is_blocked);
-        let is_within = |room| state.deadline.is_some_and(|left| left <= room);
+        let (mut next, headroom) = (state.clone(), self.headroom(state));
+        let open_headroom = headroom.filter(|_| !state.is_blocked);
+        let is_within = |headroom| state.deadline.is_some_and(|left| left <= headroom);
         match action {
             Action::Tick => next.tick(),
             Action::Name(set) if members(set).all(|at| self.may_name(state, at)) => {
@@ -166,16 +166,19 @@ impl Model for Rpo {
             Action::Answer => next.answered = state.last?,
             Action::Confirm(at) if state.runs() => (next.lag[at], next.lacks[at]) = (0, 0),
             Action::Extend if state.runs() => {
-                let most = open_room.filter(|_| self.keeps(Rule::DeadlineBound)).unwrap_or(TTL);
+                let most = open_headroom.filter(|_| self.keeps(Rule::DeadlineBound)).unwrap_or(TTL);
                 next.deadline = state.deadline.max(Some(TTL.min(most)));
             }
             Action::Disarm
-                if state.runs() && (open_room.is_none() || !self.keeps(Rule::KeepsDeadline)) =>
+                if state.runs()
+                    && (open_headroom.is_none() || !self.keeps(Rule::KeepsDeadline)) =>
             {
                 next.deadline = None;
             }
             Action::Block => next.is_blocked = true,
-            Action::Unblock if room.is_none_or(is_within) || !self.keeps(Rule::UnblockWithin) => {
+            Action::Unblock
+                if headroom.is_none_or(is_within) || !self.keeps(Rule::UnblockWithin) =>
+            {
                 next.is_blocked = false;
             }
             _ => return None,

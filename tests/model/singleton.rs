@@ -24,7 +24,7 @@ pub enum Rule {
     /// N14: a restart needs a deadline that has not fired.
     RestartsInLease,
     /// N14: nothing restarts under a pledge, although the lease still runs.
-    PledgeBinds,
+    PromiseBinds,
     /// N10: only the fencer proves a stop. A failed health check does not.
     FencerProves,
 }
@@ -36,7 +36,7 @@ impl Rule {
         Self::Confirmed,
         Self::ArmedFirst,
         Self::RestartsInLease,
-        Self::PledgeBinds,
+        Self::PromiseBinds,
         Self::FencerProves,
     ];
 }
@@ -123,7 +123,7 @@ impl Singleton {
     fn may_start(self, it: &Instance) -> bool {
         let epoch = match it.order {
             Order::Wait => return !self.has(Rule::StandbysIdle),
-            Order::Stop(_) if self.has(Rule::PledgeBinds) => return false,
+            Order::Stop(_) if self.has(Rule::PromiseBinds) => return false,
             Order::Lead(epoch) | Order::Stop(epoch) => epoch,
         };
         (it.lease.epoch == epoch || !self.has(Rule::Confirmed))

@@ -7,8 +7,8 @@ use std::hash::Hash;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::certificate::{self, Certificate};
-use crate::container::keeper::{self, Keeper};
 use crate::container::succession::{self, Succession};
+use crate::container::supervisor::{self, Supervisor};
 use crate::cutover::{self, Cutover};
 use crate::held_route::{self, HeldRoute};
 use crate::hold::{self, Hold};
@@ -53,8 +53,8 @@ where
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq,
 {
-    let wanted = HasDiscoveries::AnyOf([property].into());
-    let checker = model.checker().finish_when(wanted).spawn_dfs().join();
+    let expected = HasDiscoveries::AnyOf([property].into());
+    let checker = model.checker().finish_when(expected).spawn_dfs().join();
     let states = checker.unique_state_count();
     let Some(path) = checker.discovery(property) else {
         panic!("without {without:?} nothing breaks in {states} states: {property}");
@@ -173,11 +173,11 @@ fn a_hard_rpo_bounds_the_loss_and_each_of_its_rules_is_needed() {
 }
 
 #[test]
-fn a_container_ends_its_program_in_time_and_each_rule_of_its_keeper_is_needed() {
-    let model = Keeper::default();
+fn a_container_ends_its_program_in_time_and_each_rule_of_its_supervisor_is_needed() {
+    let model = Supervisor::default();
     assert!(holds(model, &model) > 500);
-    for (rule, property) in keeper::Rule::ALL {
-        breaks(Keeper { off: Some(rule) }, &rule, property);
+    for (rule, property) in supervisor::Rule::ALL {
+        breaks(Supervisor { off: Some(rule) }, &rule, property);
     }
 }
 
@@ -279,8 +279,8 @@ fn a_disk_that_goes_back_within_one_boot_may_lose_writes_but_makes_no_second_pri
     let rules = role_change::Rules::default();
     let model = RoleChange { rules, bounds: Bounds::SAME_BOOT };
     breaks(model, &"an image of an earlier boot", S2);
-    let wanted = HasDiscoveries::AnyOf([S1].into());
-    let checker = model.checker().finish_when(wanted).spawn_dfs().join();
+    let expected = HasDiscoveries::AnyOf([S1].into());
+    let checker = model.checker().finish_when(expected).spawn_dfs().join();
     checker.assert_no_discovery(S1);
     assert!(checker.unique_state_count() > 50_000);
 }

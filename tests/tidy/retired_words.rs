@@ -43,6 +43,20 @@ const PINNED: &[(&str, &str)] = &[
     ("Wanted", "src/rpc/client/"),
     ("SeatTaken", "src/rpc/client/"),
     ("flaws", "src/rpc/tls/mod.rs"),
+    // A field of the message `Operation`, and the name of a phase in that message.
+    ("wanted", "src/rpc/convert/"),
+    ("wanted", "src/cli/command/"),
+    ("wanted", "src/cli-base/render/role.rs"),
+    ("Pledge", "src/rpc/convert/"),
+    ("Pledge", "src/cli/command/"),
+    // A JSON field of the console's API.
+    ("pledge", "src/cli/command/console/"),
+    // A field of a reason, and two fields of log lines.
+    ("wanted", "src/core/state/role/operation_status.rs"),
+    ("wanted", "src/agent/engines/driver.rs"),
+    ("wanted", "src/node/files.rs"),
+    // A family of faults in stored plans and results.
+    ("People", "jepsen/plan/"),
 ];
 
 /// These programs use the API as old releases had it.

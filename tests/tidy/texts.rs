@@ -23,7 +23,7 @@ fn sentences(code: &str) -> Vec<String> {
 }
 
 fn sentences_below(places: &[&str]) -> BTreeSet<String> {
-    let is_wanted = |source: &super::Source| {
+    let is_match = |source: &super::Source| {
         places.iter().any(|it| source.path.starts_with(it)) && !source.path.contains("tests")
     };
     let of = |source: super::Source| {
@@ -33,7 +33,7 @@ fn sentences_below(places: &[&str]) -> BTreeSet<String> {
         let code: Vec<_> = lines.filter(is_code).collect();
         sentences(&code.join("\n"))
     };
-    super::sources().into_iter().filter(is_wanted).flat_map(of).collect()
+    super::sources().into_iter().filter(is_match).flat_map(of).collect()
 }
 
 #[test]

@@ -58,7 +58,8 @@ impl<'a> Lists<'a> {
     }
 
     fn fate(&self, txn: &Txn<'_>) -> Fate {
-        let any = |wanted| txn.appends().any(|(key, it)| self.is_there(key, it) == Some(wanted));
+        let any =
+            |expected| txn.appends().any(|(key, it)| self.is_there(key, it) == Some(expected));
         match (any(true), any(false)) {
             (false, false) => Fate::Open,
             (true, false) => Fate::Survived,

@@ -53,8 +53,8 @@ fn correct(acts: &[Act]) -> Vec<Op> {
             _ => ("read", Kind::Ok, Value::Null, json!(value)),
         };
         let (f, time) = (f.to_owned(), 100 + 10 * nth);
-        let told = epoch.filter(|_| f == "proclaim" || f == "resign");
-        let invoke = Op { process: nth, f, value: sent, epoch: told, ..Op::default() };
+        let reported = epoch.filter(|_| f == "proclaim" || f == "resign");
+        let invoke = Op { process: nth, f, value: sent, epoch: reported, ..Op::default() };
         let end = match is_lost {
             true => Op { kind: Kind::Info, ..invoke.clone() },
             false => Op { kind, value: answer, epoch, ..invoke.clone() },

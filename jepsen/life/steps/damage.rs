@@ -127,8 +127,9 @@ pub fn archive_gap(world: &mut World, pick: u64) -> Done {
     find(&archive, &format!("{lost}-")).iter().try_for_each(fs::remove_file)?;
     let is_healed = |world: &World| {
         let health = world.health();
-        let is_told = each(&health["problems"]).any(|it| it.to_string().contains("archive_gap"));
-        !is_told && (backup_count() > before || !find(&archive, &format!("{lost}-")).is_empty())
+        let is_reported =
+            each(&health["problems"]).any(|it| it.to_string().contains("archive_gap"));
+        !is_reported && (backup_count() > before || !find(&archive, &format!("{lost}-")).is_empty())
     };
     if !world.within(ARCHIVE_HEALS, is_healed)? {
         return Err(Stop::Wrong("heals", format!("the archive still lacks {lost}, and a backup")));

@@ -204,10 +204,10 @@ fn upgrade_line(world: &World, way: &str) -> Done<(u32, String)> {
 
 pub fn upgrade(world: &mut World, way: &str) -> Done {
     let (to, line) = upgrade_line(world, way)?;
-    let is_calm = world.lasting.is_empty() && world.chore.is_none();
+    let is_quiet = world.lasting.is_empty() && world.chore.is_none();
     cut_over(world, &format!("{line} --yes"), None)?;
     let shown = world.screen(&format!("database show {}", world.service))?;
-    if is_calm && shown.contains("cloned in the pause") {
+    if is_quiet && shown.contains("cloned in the pause") {
         world.object("effect", format!("a sound standby has not linked its copy: {shown}"));
     }
     world.effect(&format!("the primary has version {to}"), |world| version(world) == Some(to))

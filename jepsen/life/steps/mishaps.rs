@@ -102,10 +102,10 @@ pub fn fill_disk(world: &mut World, pick: u64) -> Done {
     let name = choose(&world.running(), pick).doing("find an instance")?;
     world.current.causes_errors = true;
     world.story.note(&format!("the disk of {name} is full"));
-    world.leave_room(&name, Some(1))?;
+    world.leave_free_space(&name, Some(1))?;
     is_shown(world, "disk_full")?;
     world.pass(Duration::from_millis(pick % 4_000))?;
-    Ok(world.leave_room(&name, None)?)
+    Ok(world.leave_free_space(&name, None)?)
 }
 
 /// The runbook "A new primary stays closed", after a trigger that refuses each first commit.

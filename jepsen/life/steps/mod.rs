@@ -7,12 +7,12 @@ mod damage;
 mod data;
 mod hosts;
 mod instances;
+mod maintenance;
 mod mishaps;
 mod nodes;
 mod pair;
 mod policies;
 mod roles;
-mod upkeep;
 
 use regent_report::life::Step;
 
@@ -47,20 +47,20 @@ fn action(step: Step) -> fn(&mut World, u64) -> Done {
         Step::CutReplication => policies::cut_replication,
         Step::LoseRelay => policies::lose_relay,
         Step::Evacuate => roles::evacuate,
-        Step::Restart => upkeep::restart,
-        Step::RestartOne => upkeep::restart_one,
-        Step::RestartInPlace => upkeep::restart_in_place,
-        Step::AbortRestart => upkeep::abort_restart,
-        Step::Reload => upkeep::reload,
-        Step::Reinit => upkeep::reinit,
+        Step::Restart => maintenance::restart,
+        Step::RestartOne => maintenance::restart_one,
+        Step::RestartInPlace => maintenance::restart_in_place,
+        Step::AbortRestart => maintenance::abort_restart,
+        Step::Reload => maintenance::reload,
+        Step::Reinit => maintenance::reinit,
         Step::InterruptClone => instances::interrupt_clone,
-        Step::RaiseSetting => |world, pick| upkeep::move_setting(world, pick, 2),
-        Step::LowerSetting => |world, pick| upkeep::move_setting(world, pick, -1),
-        Step::ChangeSetting => upkeep::change_setting,
-        Step::MistakenSetting => upkeep::mistaken_setting,
-        Step::MistakenFile => upkeep::mistaken_file,
-        Step::ChangePolicy => upkeep::change_policy,
-        Step::GuardedChange => upkeep::guarded_change,
+        Step::RaiseSetting => |world, pick| maintenance::move_setting(world, pick, 2),
+        Step::LowerSetting => |world, pick| maintenance::move_setting(world, pick, -1),
+        Step::ChangeSetting => maintenance::change_setting,
+        Step::MistakenSetting => maintenance::mistaken_setting,
+        Step::MistakenFile => maintenance::mistaken_file,
+        Step::ChangePolicy => maintenance::change_policy,
+        Step::GuardedChange => maintenance::guarded_change,
         Step::AddInstance => instances::add,
         Step::RemoveInstance => instances::remove,
         Step::ReplaceInstance => instances::replace,

@@ -14,22 +14,23 @@ const AWAY: Duration = Duration::from_secs(16);
 /// Where no failover can follow, it returns after this time.
 const BRIEFLY: Duration = Duration::from_secs(3);
 
-/// Judges that the role has left `old`, and that `wanted` has it, if the command named an instance.
-fn has_moved(world: &mut World, old: &str, wanted: Option<&str>) -> Done {
-    let what = format!("{} is the primary in place of {old}", wanted.unwrap_or("another instance"));
+/// Judges that the role has left `old`, and that `expected` has it, if the command named an instance.
+fn has_moved(world: &mut World, old: &str, expected: Option<&str>) -> Done {
+    let what =
+        format!("{} is the primary in place of {old}", expected.unwrap_or("another instance"));
     world.effect(&what, |world| match &world.primaries()[..] {
-        [new] => new != old && wanted.is_none_or(|wanted| wanted == new),
+        [new] => new != old && expected.is_none_or(|expected| expected == new),
         _ => false,
     })
 }
 
 pub fn switch_over(world: &mut World, pick: u64) -> Done {
     let old = world.primary()?;
-    let wanted = if pick.is_multiple_of(2) { None } else { Some(world.standby(pick / 2)?) };
-    let to = wanted.as_ref().map(|name| format!("--to {name}")).unwrap_or_default();
+    let expected = if pick.is_multiple_of(2) { None } else { Some(world.standby(pick / 2)?) };
+    let to = expected.as_ref().map(|name| format!("--to {name}")).unwrap_or_default();
     world.predict(&format!("switchover {} {to} --dry-run", world.service));
     world.regent(&format!("switchover {} {to} --wait --reason life", world.service))?;
-    has_moved(world, &old, wanted.as_deref())
+    has_moved(world, &old, expected.as_deref())
 }
 
 pub fn schedule(world: &mut World, _: u64) -> Done {

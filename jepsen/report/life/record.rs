@@ -117,7 +117,7 @@ pub struct Record {
 
 impl Life {
     /// Why it cannot be run.
-    pub fn flaw(&self) -> Option<String> {
+    pub fn defect(&self) -> Option<String> {
         let shape = &self.shape;
         let misfit = |it: &&Move| {
             !it.step.fits(shape) || !it.under.iter().all(|condition| condition.fits(shape))
@@ -127,7 +127,7 @@ impl Life {
             .iter()
             .find(misfit)
             .map(|it| format!("{it} does not fit the shape ({shape})"));
-        shape.flaw().map(str::to_owned).or(misfit)
+        shape.defect().map(str::to_owned).or(misfit)
     }
 }
 

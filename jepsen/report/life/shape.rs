@@ -96,12 +96,12 @@ impl Shape {
                 }
             }
         }
-        all.retain(|shape| shape.flaw().is_none());
+        all.retain(|shape| shape.defect().is_none());
         all
     }
 
     /// Why Regent or the lab cannot make it.
-    pub fn flaw(&self) -> Option<&'static str> {
+    pub fn defect(&self) -> Option<&'static str> {
         let is_plain = !(self.lease || self.degrade || self.older || self.is_adopted());
         Some(match self.layout {
             _ if !(1..=3).contains(&self.instances) => "a shape has one to three instances",

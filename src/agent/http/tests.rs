@@ -230,10 +230,10 @@ async fn who_says_nothing_keeps_nobody_from_being_answered() {
 #[tokio::test]
 async fn a_standby_with_the_weight_0_is_ready_and_gets_no_reads() {
     let to = served(PublishedStatus { read_weight: Some(0), ..standby(true) }).await;
-    for (path, wanted) in
+    for (path, expected) in
         [("/replica", 503), ("/quorum", 503), ("/read-only", 503), ("/readiness", 200)]
     {
-        assert_eq!(code(to, "GET", path).await, wanted, "{path}");
+        assert_eq!(code(to, "GET", path).await, expected, "{path}");
     }
 }
 

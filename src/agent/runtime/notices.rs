@@ -1,5 +1,6 @@
 //! Writes the log lines for the decisions and findings of the agent's state machine.
 
+use regent_core::agent::AgentStep;
 use regent_core::agent::machine::{AgentNotice, ServerEnd};
 use regent_core::drill::DrillFault;
 use regent_core::limits::AGENT_GRACE_MS;
@@ -77,11 +78,11 @@ pub(crate) fn log(notice: AgentNotice) {
                 "a drill injects a fault; disconnecting from the coordinators"
             );
         }
-        AgentNotice::StepChosen(step) => regent_faults::reach("before", &step),
-        AgentNotice::PromiseStored(step) => regent_faults::reach("after", &step),
+        AgentNotice::StepChosen(step) => reach_fault_point("before", &step),
+        AgentNotice::PromiseStored(step) => reach_fault_point("after", &step),
         AgentNotice::StepDone(step) => {
             tracing::info!(step = %step.name(), "{step}: done");
-            regent_faults::reach("after", &step);
+            reach_fault_point("after", &step);
         }
         AgentNotice::StepFailed { step, error, is_repeated: true } => {
             tracing::debug!(step = %step.name(), %error, "{step}: failed again");
@@ -156,4 +157,9 @@ fn log_condition(condition: ConditionKind, why: Option<String>) {
         }
         (_, Some(why)) => tracing::warn!(%condition, why, "this instance has a problem"),
     }
+}
+
+/// Lets a fault plan suspend a test build at `step`. Stored plans use the step's name in the log.
+fn reach_fault_point(when: &str, step: &AgentStep) {
+    regent_faults::reach(when, &format_args!("{}", step.name()));
 }

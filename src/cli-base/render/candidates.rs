@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn the_table_claims_no_fetch_and_no_equality_that_the_positions_do_not_show() {
-        for (positions, wanted, unwanted) in [
+        for (positions, expected, unwanted) in [
             ([(7, 90, 0), (5, 10, 0), (7, 80, 0)], "old primary; has more data", "fetch"),
             ([(0, 1, 0); 3], "unknown", "same"),
             ([(0, 1, 0), (0, 0, 0), (0, 0, 0)], "chosen, but is EMPTY", "0/"),
@@ -194,7 +194,7 @@ mod tests {
             ([(7, 5, 2), (7, 10, 2), (7, 20, 2)], "unless the chosen instance", "first"),
         ] {
             let text = rows(positions);
-            assert!(text.contains(wanted) && !text.contains(unwanted), "{text}");
+            assert!(text.contains(expected) && !text.contains(unwanted), "{text}");
         }
     }
 }

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_without_room_move_below_their_row() {
+    fn columns_that_do_not_fit_move_below_their_row() {
         let (mut table, name) =
             (TextTable::new(["name", "by", "why"]).fit_to_screen(), "n".repeat(90));
         table.row([name.clone(), "operator/ann".into(), String::new()]);

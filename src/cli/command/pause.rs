@@ -298,7 +298,7 @@ mod tests {
     fn only_a_connected_agent_that_has_obeyed_this_pause_counts_as_disarmed() {
         use WithoutAgent::{KeepsRunning, KilledAtDeadline, Unspecified};
         let mut policy = Policy::default_for(ReplicationMode::Quorum);
-        for (answer, wanted) in [
+        for (answer, expected) in [
             (answer(9, KeepsRunning, None), PausedFencerState::Disarmed),
             (answer(9, KilledAtDeadline, None), PausedFencerState::Pending),
             (answer(5, KeepsRunning, None), PausedFencerState::Pending),
@@ -310,12 +310,13 @@ mod tests {
         ] {
             let found = PausedFencerState::from_explanation(&policy, &answer);
             let warns = found.warning("pg1").is_some_and(|text| text.contains("kill"));
-            assert_eq!((warns, &found), (wanted != PausedFencerState::Disarmed, &wanted));
+            assert_eq!((warns, &found), (expected != PausedFencerState::Disarmed, &expected));
         }
         policy.placement.hold_limit_ms = 9_000;
         let mut limited = answer(0, KilledAtDeadline, None);
-        let wanted = PausedFencerState::KeepsDeadline { key: "hold_limit_ms", is_degraded: false };
-        assert_eq!(PausedFencerState::from_explanation(&policy, &limited), wanted);
+        let expected =
+            PausedFencerState::KeepsDeadline { key: "hold_limit_ms", is_degraded: false };
+        assert_eq!(PausedFencerState::from_explanation(&policy, &limited), expected);
         limited
             .said
             .iter_mut()

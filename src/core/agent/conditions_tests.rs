@@ -25,7 +25,7 @@ fn a_condition_keeps_its_beginning_while_its_sentence_changes() {
 }
 
 #[test]
-fn a_stalled_disk_is_told_from_a_lock_a_missing_standby_and_a_slow_file() {
+fn a_stalled_disk_is_distinguished_from_a_lock_a_missing_standby_and_a_slow_file() {
     let waits = |cause| Some(HealthProbeResult::Waits(at(100), cause));
     let writes = Some(HealthProbeResult::Writes(at(400)));
     let event = |text: &str| text.to_owned();
@@ -60,7 +60,7 @@ fn a_stalled_disk_is_told_from_a_lock_a_missing_standby_and_a_slow_file() {
 }
 
 #[test]
-fn what_lasts_a_moment_is_not_told_and_what_is_over_ends() {
+fn a_brief_condition_is_not_reported_and_a_resolved_one_is_cleared() {
     let mut conditions = InstanceConditions::default();
     let stalls = || HealthProbeResult::Waits(at(0), CommitWaitCause::Disk("WALWrite".into()));
     assert_eq!(conditions.record_probe(stalls(), "", at(499)), []);
@@ -75,7 +75,7 @@ fn what_lasts_a_moment_is_not_told_and_what_is_over_ends() {
 }
 
 #[test]
-fn a_refusal_is_told_in_the_servers_words_until_a_login_or_a_commit_succeeds() {
+fn a_refusal_is_reported_with_the_servers_message_until_a_login_or_commit_succeeds() {
     let mut conditions = InstanceConditions::default();
     let refused = |kind, words: &str| HealthProbeResult::Refused(kind, words.to_owned());
     conditions.record_probe(refused(LoginRefused, "permission denied"), "", at(0));
@@ -98,7 +98,7 @@ fn a_refusal_is_told_in_the_servers_words_until_a_login_or_a_commit_succeeds() {
 }
 
 #[test]
-fn a_disk_without_room_for_a_segment_is_full_until_there_is_room() {
+fn a_disk_counts_as_full_until_it_has_space_for_a_wal_segment() {
     let mut conditions = InstanceConditions::default();
     conditions.record_probe(HealthProbeResult::Written((16 << 20) - 1), "", at(0));
     conditions.clear_server_conditions();

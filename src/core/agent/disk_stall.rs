@@ -66,13 +66,13 @@ mod tests {
             (Some(1_000), Some(4_701), 6_749, 4_249, rest),
             (Some(1_000), Some(4_701), 6_750, 4_250, RenewalRate::Usual),
         ] {
-            let pace = renewal_schedule_for_stall(
+            let schedule = renewal_schedule_for_stall(
                 stalled.map(|ms| at(ms + 3_050)),
                 lease.map(at),
                 at(renewed),
                 at(now),
             );
-            assert_eq!(pace, want, "{stalled:?} {lease:?} {now}");
+            assert_eq!(schedule, want, "{stalled:?} {lease:?} {now}");
         }
     }
 }

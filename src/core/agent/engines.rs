@@ -259,7 +259,7 @@ impl StepInputs<'_> {
                 let resigns = in_order && world.was_shut_down_cleanly && world.is_stop_proven;
                 let proof = if resigns { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
                 let position = world.position.filter(|_| resigns || !has_data);
-                AgentStep::Pledge(FencePromise {
+                AgentStep::StorePromise(FencePromise {
                     fence,
                     proof,
                     position,
@@ -273,7 +273,7 @@ impl StepInputs<'_> {
                 AgentStep::Rest
             }
             (None, ServerRunState::Standby) if has_data && self.is_promotion_unsent() => {
-                AgentStep::Pledge(FencePromise {
+                AgentStep::StorePromise(FencePromise {
                     fence,
                     proof: FenceAckKind::Stopped,
                     position: None,
@@ -312,7 +312,7 @@ impl StepInputs<'_> {
     /// write it to disk, and then send it. Returns `None` once the log has it.
     fn acknowledge_fence_step(&self, promise: FencePromise) -> Option<AgentStep> {
         if self.agent_state.promise.as_ref() != Some(&promise) {
-            return Some(AgentStep::Pledge(promise));
+            return Some(AgentStep::StorePromise(promise));
         }
         let is_in_log = self.world.committed_fence_ack
             == Some((promise.fence, promise.proof, promise.position));

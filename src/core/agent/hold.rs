@@ -197,7 +197,7 @@ pub(crate) mod tests {
     #[derive(Clone, Copy, Debug)]
     pub enum Event {
         Passes(u64),
-        Told(u64),
+        Instructed(u64),
         /// A renewal is sent: whether the log takes it, and whether the answer comes.
         Renews(bool, bool),
         Shuts,
@@ -227,7 +227,7 @@ pub(crate) mod tests {
         for (number, event) in (1..).map(RenewalNumber).zip(events) {
             match *event {
                 Event::Passes(ms) => now = now.plus(Micros::from_ms(ms)),
-                Event::Told(ms) => hold.set_instructed_limit(FailsafeLimit::from_ms(ms)),
+                Event::Instructed(ms) => hold.set_instructed_limit(FailsafeLimit::from_ms(ms)),
                 Event::Renews(commits, answered) => {
                     let ms = reports.record_sent(number, now).map_or(0, |sent| sent.hold_limit_ms);
                     if commits {
@@ -260,7 +260,7 @@ pub(crate) mod tests {
         fn the_fencer_ends_the_primary_within_the_limit_of_the_last_committed_renewal(
             events in prop::collection::vec(prop_oneof![
                 (1..6_000_u64).prop_map(Event::Passes),
-                prop::sample::select(vec![0, 4_000, 9_000]).prop_map(Event::Told),
+                prop::sample::select(vec![0, 4_000, 9_000]).prop_map(Event::Instructed),
                 any::<(bool, bool)>().prop_map(|(commits, answered)| Event::Renews(commits, answered)),
                 Just(Event::Shuts),
             ], 0..80),

@@ -95,7 +95,7 @@ mod tests {
         let lead = DesiredRole::Lead { set };
         let follow = DesiredRole::Follow { upstream: "a".parse().unwrap() };
         let resign = DesiredRole::Resign { fence: Revision(1) };
-        for (order, run, is_wanted, seconds, want) in [
+        for (order, run, is_requested, seconds, want) in [
             (&lead, ServerRunState::Primary, false, 2, ShutdownAction::Wait),
             (&lead, ServerRunState::Primary, false, 3, ShutdownAction::StopPrimary),
             (&lead, ServerRunState::Primary, true, 39, ShutdownAction::Wait),
@@ -109,7 +109,7 @@ mod tests {
             (&follow, ServerRunState::Down, true, 40, ShutdownAction::Go),
         ] {
             let waited = Micros::from_ms(seconds * 1_000);
-            let (is_switchover_announced, is_needed) = (is_wanted, is_wanted);
+            let (is_switchover_announced, is_needed) = (is_requested, is_requested);
             let (order, may_outlive_lease) = (Some(order), false);
             let facts = ShutdownFacts {
                 order,

@@ -176,9 +176,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calm_slows_a_short_interval_by_half_and_never_a_long_one() {
-        for (every, calm) in [(20, 30), (100, 150), (200, 290), (290, 290), (5_000, 5_000)] {
-            assert_eq!(idle_report_interval(Micros::from_ms(every)), Micros::from_ms(calm));
+    fn idle_polling_extends_a_short_interval_by_half_and_never_a_long_one() {
+        for (every, idle) in [(20, 30), (100, 150), (200, 290), (290, 290), (5_000, 5_000)] {
+            assert_eq!(idle_report_interval(Micros::from_ms(every)), Micros::from_ms(idle));
         }
     }
 }

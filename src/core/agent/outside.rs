@@ -317,7 +317,7 @@ pub(crate) mod tests {
         SourceHostStatus::Answers { system_id, wal_end, is_writable: true, sync_names }
     }
 
-    fn look(hosts: &[SourceHostStatus], seconds: u64) -> SourceProbeRound {
+    fn poll(hosts: &[SourceHostStatus], seconds: u64) -> SourceProbeRound {
         let hosts = hosts.iter().zip(1..).map(|(it, n)| (format!("h:{n}"), it.clone())).collect();
         let started_at = ClockReading::at_us(seconds * 1_000_000);
         SourceProbeRound { started_at, takeover: Some(Revision(5)), hosts, passwords_checksum: 0 }
@@ -328,7 +328,7 @@ pub(crate) mod tests {
         let (mut source, me) = (ExternalSourceTracker::default(), "pg1".parse().unwrap());
         let copy =
             LocalSourceCopy { instance_name: &me, system_id: Some(7), wal_end: Some(at(2, 50)) };
-        source.record_probe_round(look(hosts, 1), copy);
+        source.record_probe_round(poll(hosts, 1), copy);
         source.choose_action(begun.map(Revision), copy).0
     }
 
@@ -381,7 +381,7 @@ pub(crate) mod tests {
         source.record_streaming(ClockReading::at_us(10_000_000));
         for (answer, second) in answers.iter().zip(11..) {
             let takeover = (second >= begins_at).then_some(Revision(5));
-            let round = look(std::slice::from_ref(answer), second);
+            let round = poll(std::slice::from_ref(answer), second);
             source.record_probe_round(SourceProbeRound { takeover, ..round }, copy);
         }
         source.report(None, ClockReading::at_us(99_000_000)).unwrap().stayed_down
@@ -403,7 +403,7 @@ pub(crate) mod tests {
         let (mut source, me) = (ExternalSourceTracker::default(), "pg1".parse().unwrap());
         let copy =
             LocalSourceCopy { instance_name: &me, system_id: Some(7), wal_end: Some(at(2, 100)) };
-        source.record_probe_round(look(&[SourceHostStatus::Down], 1), copy);
+        source.record_probe_round(poll(&[SourceHostStatus::Down], 1), copy);
         assert!(!source.report(None, ClockReading::at_us(1_000_000)).unwrap().stayed_down);
     }
 
@@ -418,10 +418,10 @@ pub(crate) mod tests {
         let report = |source: &ExternalSourceTracker| {
             source.report(None, ClockReading::at_us(9_000_000)).unwrap()
         };
-        source.record_probe_round(look(&[primary(7, 2, "")], 1), copy(50));
+        source.record_probe_round(poll(&[primary(7, 2, "")], 1), copy(50));
         assert_eq!(report(&source).lag_ms, None);
-        source.record_probe_round(look(&[primary(7, 3, "")], 2), copy(100));
-        source.record_probe_round(look(&[SourceHostStatus::Down], 3), copy(900));
+        source.record_probe_round(poll(&[primary(7, 3, "")], 2), copy(100));
+        source.record_probe_round(poll(&[SourceHostStatus::Down], 3), copy(900));
         assert_eq!(
             (report(&source).lag_ms, report(&source).furthest_position),
             (Some(8_000), Some(at(3, 100)))

@@ -68,12 +68,12 @@ mod tests {
     #[test]
     fn the_way_into_a_pause_and_out_of_it() {
         let pause = Some(Revision(7));
-        let told = PauseState { announced: pause, ..PauseState::default() };
+        let reported = PauseState { announced: pause, ..PauseState::default() };
         assert_eq!(
-            (told.pause_to_report(), told.pause_to_disarm_for(), told.is_in_effect()),
+            (reported.pause_to_report(), reported.pause_to_disarm_for(), reported.is_in_effect()),
             (pause, None, false)
         );
-        let committed = PauseState { committed: pause, ..told };
+        let committed = PauseState { committed: pause, ..reported };
         assert_eq!((committed.pause_to_disarm_for(), committed.is_in_effect()), (pause, false));
         let unanswered = PauseState { announced: None, disarm_requested: pause, ..committed };
         assert_eq!((unanswered.pause_to_report(), unanswered.pause_to_disarm_for()), (pause, None));
@@ -97,7 +97,7 @@ mod tests {
     /// Agent, fencer and log, with every renewal and every message as late as they please.
     #[derive(Default)]
     struct World {
-        told: Option<Revision>,
+        reported: Option<Revision>,
         sent: Vec<(u64, Option<Revision>)>,
         log: Option<(u64, Option<Revision>)>,
         heard: Option<(u64, Option<Revision>)>,
@@ -115,7 +115,7 @@ mod tests {
         fn pausing(&self) -> PauseState {
             let committed = self.heard.and_then(|(_, pause)| pause);
             let (announced, disarm_requested, (runs_without_deadline, last_disarmed_for)) =
-                (self.told, self.posted, self.status);
+                (self.reported, self.posted, self.status);
             PauseState {
                 announced,
                 committed,
@@ -128,8 +128,8 @@ mod tests {
         fn step(&mut self, what: u8, at: u64) {
             let pausing = self.pausing();
             match what {
-                0 => self.told = Some(Revision(at)),
-                1 => self.told = None,
+                0 => self.reported = Some(Revision(at)),
+                1 => self.reported = None,
                 2 => {
                     self.number += 1;
                     self.sent.push((self.number, pausing.pause_to_report()));

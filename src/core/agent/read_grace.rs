@@ -43,10 +43,10 @@ impl ReadGrace {
 mod tests {
     use super::*;
 
-    fn looks(looks: &[(u64, bool, bool)]) -> Vec<bool> {
+    fn polls(polls: &[(u64, bool, bool)]) -> Vec<bool> {
         let mut steady = ReadGrace::default();
         let at = |ms: u64| ClockReading::at_us(ms * 1_000);
-        looks
+        polls
             .iter()
             .map(|(ms, streams, attached)| steady.update(*streams, *attached, at(*ms)))
             .collect()
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_stream_that_is_interrupted_counts_for_a_while() {
-        let seen = looks(&[
+        let seen = polls(&[
             (0, false, true),
             (1_000, true, true),
             (2_999, false, true),
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn with_the_coordinators_gone_it_stays_what_it_was() {
-        let seen = looks(&[
+        let seen = polls(&[
             (0, true, true),
             (1_000, false, true),
             (1_500, false, false),

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_slot_of_regents_goes_when_the_disk_needs_its_room_and_gets_it() {
+    fn an_unused_regent_slot_is_dropped_if_that_frees_space_that_the_disk_needs() {
         let away = (Standby, false, 500);
         for (disk, slots, going, warns) in [
             (space(700, 400), vec![away], "", false),

@@ -47,7 +47,7 @@ pub enum AgentStep {
     FindEnd,
     /// Write the promise to stay stopped or detached to the agent state file, then send it to the
     /// coordinators as a fence acknowledgement.
-    Pledge(FencePromise),
+    StorePromise(FencePromise),
     /// Send the stored fence acknowledgement again, because the Raft log does not have it yet.
     SendReceipt,
     /// Remove the upstream from the standby's configuration on disk, and stop the walreceiver.

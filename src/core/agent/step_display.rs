@@ -17,7 +17,7 @@ impl AgentStep {
             Self::Withdraw => "Withdraw",
             Self::CloseOnDisk => "CloseOnDisk",
             Self::FindEnd => "FindEnd",
-            Self::Pledge(_) => "Pledge",
+            Self::StorePromise(_) => "Pledge",
             Self::SendReceipt => "SendReceipt",
             Self::Detach => "Detach",
             Self::Replay => "Replay",
@@ -62,7 +62,7 @@ impl fmt::Display for AgentStep {
             Self::Withdraw => write!(f, "stopping a primary that is not allowed to accept writes"),
             Self::CloseOnDisk => write!(f, "marking the data directory as a standby"),
             Self::FindEnd => write!(f, "finding the end of the WAL"),
-            Self::Pledge(_) => {
+            Self::StorePromise(_) => {
                 write!(f, "recording on disk that this instance has stopped or detached")
             }
             Self::SendReceipt => write!(

@@ -479,16 +479,16 @@ mod tests {
         let mut local = LocalInstanceState::new("pg1".parse().unwrap());
         local.record_primary_started(0);
         let late = LoginProbeResult::Failed { since_ms: 1_000, reason: String::new() };
-        for (failed_at, wanted) in [(0, LoginProbeResult::Unknown), (8_000_000, late)] {
+        for (failed_at, expected) in [(0, LoginProbeResult::Unknown), (8_000_000, late)] {
             let (begun, now) = (ClockReading::at_us(failed_at), ClockReading::at_us(8_000_000));
             local.record_login_failure(String::new(), true, begun, now);
             local.record_poll(now, seen.clone(), now);
-            assert_eq!(report(&local).probe, wanted);
+            assert_eq!(report(&local).probe, expected);
         }
     }
 
     #[test]
-    fn a_run_that_ended_before_its_start_was_told_stays_ended() {
+    fn a_server_that_exits_before_its_start_is_reported_stays_stopped() {
         let mut local = LocalInstanceState::new("pg1".parse().unwrap());
         local.record_server_started(0);
         assert_eq!(local.run_state(), ServerRunState::Starting);

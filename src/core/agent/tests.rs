@@ -106,7 +106,7 @@ fn primary() -> InstanceSnapshot {
     }
 }
 
-fn told(epoch_revision: u64, revision: u64, order: DesiredRole) -> AgentState {
+fn instructed(epoch_revision: u64, revision: u64, order: DesiredRole) -> AgentState {
     let directive = Directive { epoch: epoch(epoch_revision), revision: Revision(revision), order };
     let mut agent_state = AgentState { led: epoch(5), ..AgentState::default() };
     assert_eq!(agent_state.accept_directive(&directive), DirectiveOutcome::New);
@@ -114,7 +114,7 @@ fn told(epoch_revision: u64, revision: u64, order: DesiredRole) -> AgentState {
 }
 
 fn lead() -> AgentState {
-    told(5, 5, DesiredRole::Lead { set: set() })
+    instructed(5, 5, DesiredRole::Lead { set: set() })
 }
 
 /// Does what the step says to notebook and world, as a shell would.
@@ -145,7 +145,7 @@ pub(crate) fn does(step: &AgentStep, agent_state: &mut AgentState, world: &mut I
         }
         AgentStep::FindEnd => world.position = Some(at(5, 900)),
         AgentStep::CloseOnDisk => world.data = DataDirState::Present(StartupRole::Standby(None)),
-        AgentStep::Pledge(promise) => drop(agent_state.record_promise(promise.clone())),
+        AgentStep::StorePromise(promise) => drop(agent_state.record_promise(promise.clone())),
         AgentStep::SendReceipt => {
             let promise = agent_state.promise.as_ref().unwrap();
             world.committed_fence_ack = Some((promise.fence, promise.proof, promise.position));
@@ -218,7 +218,7 @@ fn run(mut agent_state: AgentState, mut world: InstanceSnapshot) -> Vec<String> 
 
 #[test]
 fn a_standby_that_streams_lets_readers_in_and_shuts_them_out_before_it_is_promoted() {
-    let follow = told(2, 3, DesiredRole::Follow { upstream: name("p") });
+    let follow = instructed(2, 3, DesiredRole::Follow { upstream: name("p") });
     let promoted_epoch = follow.directive.as_ref().unwrap().epoch;
     let streams = InstanceSnapshot { promoted_epoch, ..standby() };
     assert_eq!(next_step(&follow, &streams), AgentStep::Open);
@@ -235,13 +235,16 @@ fn a_standby_that_streams_lets_readers_in_and_shuts_them_out_before_it_is_promot
     assert_eq!(next_step(&follow, &reads), AgentStep::Rest);
 
     // Readers stay in while the fence is open: the next primary is not known yet.
-    let detach = told(2, 9, DesiredRole::Detach { fence: Revision(9) });
+    let detach = instructed(2, 9, DesiredRole::Detach { fence: Revision(9) });
     assert!(!run(detach, reads.clone()).iter().any(|step| step == "ShutReaders"));
     // The likely next primary shuts them out while others are waited for: after its own receipt.
-    let detach = told(2, 9, DesiredRole::Detach { fence: Revision(9) });
+    let detach = instructed(2, 9, DesiredRole::Detach { fence: Revision(9) });
     let expected = InstanceSnapshot { is_likely_next_primary: true, ..reads.clone() };
     let steps = run(detach, expected.clone());
-    assert_eq!(steps, ["Detach", "Pledge", "Replay", "Pledge", "ShutReaders", "SendReceipt"]);
+    assert_eq!(
+        steps,
+        ["Detach", "StorePromise", "Replay", "StorePromise", "ShutReaders", "SendReceipt"]
+    );
     assert_eq!(run(follow.clone(), expected), ["ShutReaders"]);
     assert_eq!(
         run(
@@ -255,17 +258,17 @@ fn a_standby_that_streams_lets_readers_in_and_shuts_them_out_before_it_is_promot
         ["Open"],
         "a wrong guess"
     );
-    let told = InstanceSnapshot {
+    let instructed = InstanceSnapshot {
         has_receiver: false,
         data: DataDirState::Present(StartupRole::Standby(None)),
         ..reads
     };
     // What the right to lead is not needed for goes on while it is asked for.
-    assert_eq!(run(lead(), told.clone()), ["ShutReaders", "SetNames"]);
-    let granted = InstanceSnapshot { holds_lease: true, ..told };
+    assert_eq!(run(lead(), instructed.clone()), ["ShutReaders", "SetNames"]);
+    let granted = InstanceSnapshot { holds_lease: true, ..instructed };
     assert_eq!(next_step(&lead(), &granted), AgentStep::ShutReaders);
     let steps = run(lead(), InstanceSnapshot { may_serve: true, ..granted.clone() });
-    let at = |wanted: &str| steps.iter().position(|step| step == wanted).unwrap();
+    let at = |desired: &str| steps.iter().position(|step| step == desired).unwrap();
     assert!(at("ShutReaders") < at("Promote") && at("WriteEpoch") < at("Open"), "{steps:?}");
     // An agent that was restarted does not know which clients are in.
     let taken_over = InstanceSnapshot { accepts_clients: false, ..granted };
@@ -292,14 +295,14 @@ fn what_starts_as_a_standby_of_nobody_is_given_an_upstream_by_another_start() {
 
 #[test]
 fn a_standby_is_detached_first_and_recruited_then() {
-    let agent_state = told(2, 9, DesiredRole::Detach { fence: Revision(9) });
+    let agent_state = instructed(2, 9, DesiredRole::Detach { fence: Revision(9) });
     let steps = run(agent_state, standby());
-    assert_eq!(steps, ["Detach", "Pledge", "Replay", "Pledge", "SendReceipt"]);
+    assert_eq!(steps, ["Detach", "StorePromise", "Replay", "StorePromise", "SendReceipt"]);
 }
 
 #[test]
 fn one_receipt_says_both_where_all_was_replayed_when_it_was_detached() {
-    let agent_state = told(2, 9, DesiredRole::Detach { fence: Revision(9) });
+    let agent_state = instructed(2, 9, DesiredRole::Detach { fence: Revision(9) });
     let done = InstanceSnapshot {
         data: DataDirState::Present(StartupRole::Standby(None)),
         has_receiver: false,
@@ -307,17 +310,21 @@ fn one_receipt_says_both_where_all_was_replayed_when_it_was_detached() {
         position: Some(at(2, 100)),
         ..standby()
     };
-    let AgentStep::Pledge(promise) = next_step(&agent_state, &done) else { panic!("no pledge") };
+    let AgentStep::StorePromise(promise) = next_step(&agent_state, &done) else {
+        panic!("no pledge")
+    };
     assert_eq!((promise.proof, promise.position), (FenceAckKind::Recruited, Some(at(2, 100))));
-    assert_eq!(run(agent_state.clone(), done.clone()), ["Pledge", "SendReceipt"]);
+    assert_eq!(run(agent_state.clone(), done.clone()), ["StorePromise", "SendReceipt"]);
     let behind = InstanceSnapshot { has_replayed_all: false, position: None, ..done };
-    let AgentStep::Pledge(promise) = next_step(&agent_state, &behind) else { panic!("no pledge") };
+    let AgentStep::StorePromise(promise) = next_step(&agent_state, &behind) else {
+        panic!("no pledge")
+    };
     assert_eq!((promise.proof, promise.position), (FenceAckKind::Detached, None));
 }
 
 #[test]
 fn a_standby_that_is_down_is_detached_by_its_disk_alone() {
-    let agent_state = told(2, 9, DesiredRole::Detach { fence: Revision(9) });
+    let agent_state = instructed(2, 9, DesiredRole::Detach { fence: Revision(9) });
     let down = InstanceSnapshot {
         run: ServerRunState::Down,
         is_responsive: false,
@@ -325,7 +332,10 @@ fn a_standby_that_is_down_is_detached_by_its_disk_alone() {
         ..standby()
     };
     let steps = run(agent_state, down);
-    assert_eq!(steps, ["CloseOnDisk", "Pledge", "StartStandby", "Pledge", "SendReceipt"]);
+    assert_eq!(
+        steps,
+        ["CloseOnDisk", "StorePromise", "StartStandby", "StorePromise", "SendReceipt"]
+    );
 }
 
 #[test]
@@ -373,7 +383,7 @@ fn a_crashed_primary_starts_closed_and_only_with_a_lease_of_after_the_crash() {
 #[test]
 fn a_primary_that_crashed_before_its_epoch_writes_that_under_the_names_of_its_set() {
     let now = ClockReading::at_us(1);
-    let told = LogView {
+    let instructed = LogView {
         is_start_accepted: true,
         may_serve: true,
         holds_lease: true,
@@ -395,7 +405,7 @@ fn a_primary_that_crashed_before_its_epoch_writes_that_under_the_names_of_its_se
         disk_free_bytes: 0,
     };
     for _ in 0..10 {
-        match next_step(&lead(), &local.snapshot(&told, now)) {
+        match next_step(&lead(), &local.snapshot(&instructed, now)) {
             AgentStep::SetNames(set) if !local.running => {
                 local.record_sync_names_deferred(set.revision)
             }
@@ -417,18 +427,21 @@ fn a_primary_that_crashed_before_its_epoch_writes_that_under_the_names_of_its_se
 }
 
 #[test]
-fn a_primary_told_to_stop_ends_every_process_and_lies_closed_before_its_receipt() {
-    let agent_state = told(5, 9, DesiredRole::Stop { fence: Revision(9) });
+fn a_fenced_primary_ends_every_process_and_is_closed_on_disk_before_it_acknowledges() {
+    let agent_state = instructed(5, 9, DesiredRole::Stop { fence: Revision(9) });
     let mut killed = primary();
     killed.position = None;
     let steps = run(agent_state, killed);
-    let found = ["FindEnd", "Pledge", "SendReceipt"];
-    assert_eq!(steps, [&["Kill", "CloseOnDisk", "Pledge", "SendReceipt"][..], &found].concat());
+    let found = ["FindEnd", "StorePromise", "SendReceipt"];
+    assert_eq!(
+        steps,
+        [&["Kill", "CloseOnDisk", "StorePromise", "SendReceipt"][..], &found].concat()
+    );
 }
 
 #[test]
 fn a_resignation_names_the_end_of_the_shutdown_record() {
-    let mut agent_state = told(5, 9, DesiredRole::Resign { fence: Revision(9) });
+    let mut agent_state = instructed(5, 9, DesiredRole::Resign { fence: Revision(9) });
     let mut world = primary();
     for _ in 0..4 {
         let step = next_step(&agent_state, &world);
@@ -440,7 +453,7 @@ fn a_resignation_names_the_end_of_the_shutdown_record() {
 
 #[test]
 fn a_crash_in_the_middle_of_a_resignation_is_a_stop_and_no_resignation() {
-    let mut agent_state = told(5, 9, DesiredRole::Resign { fence: Revision(9) });
+    let mut agent_state = instructed(5, 9, DesiredRole::Resign { fence: Revision(9) });
     let mut world = InstanceSnapshot {
         run: ServerRunState::Down,
         is_responsive: false,
@@ -458,7 +471,7 @@ fn a_crash_in_the_middle_of_a_resignation_is_a_stop_and_no_resignation() {
 #[test]
 fn a_primary_to_whom_nobody_is_sent_says_again_that_it_serves() {
     let set = SyncSet { epoch: epoch(5), revision: Revision(5), members: [name("b")].into(), k: 1 };
-    let lead = told(5, 5, DesiredRole::Lead { set });
+    let lead = instructed(5, 5, DesiredRole::Lead { set });
     assert_eq!(next_step(&lead, &primary()), AgentStep::Rest);
     let unrouted = InstanceSnapshot { are_routes_closed: true, ..primary() };
     assert_eq!(next_step(&lead, &unrouted), AgentStep::ReportPromoted(epoch(5)));
@@ -469,7 +482,7 @@ fn a_primary_to_whom_nobody_is_sent_says_again_that_it_serves() {
 
 #[test]
 fn an_old_primary_follows_after_a_rewind_if_it_diverged() {
-    let agent_state = told(9, 9, DesiredRole::Follow { upstream: name("b") });
+    let agent_state = instructed(9, 9, DesiredRole::Follow { upstream: name("b") });
     assert_eq!(
         run(agent_state.clone(), primary()),
         ["Kill", "CloseOnDisk", "Compare", "StartStandby"]
@@ -502,7 +515,7 @@ fn nothing_starts_before_the_log_has_accepted_this_boot() {
             may_serve: true,
             ..standby()
         };
-        assert_eq!(next_step(&told(9, 9, order), &down), AgentStep::Rest);
+        assert_eq!(next_step(&instructed(9, 9, order), &down), AgentStep::Rest);
     }
 }
 

@@ -256,11 +256,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    pub fn the_leader_goes_to_a_preferred_region_after_a_calm_time_unless_it_is_closed() {
-        let (mut seat, all, eu) =
+    pub fn leadership_moves_to_a_preferred_region_after_a_stable_period_unless_it_is_closed() {
+        let (mut placement, all, eu) =
             (LeaderPlacement::default(), voters("us eu ap"), ["eu".to_owned()]);
         let mut at = |s: u64, voters: &[Voter], closed: &str| {
-            let to = seat.decide(
+            let to = placement.decide(
                 voters,
                 &eu,
                 |it| it.region == closed,
@@ -281,11 +281,11 @@ pub(super) mod tests {
         let stake = |(id, (host, zone))| {
             (NodeId(id), ColocatedPrimaries { host, zone, candidates: usize::from(id == 2) })
         };
-        let (mut seat, colocated) =
+        let (mut placement, colocated) =
             (LeaderPlacement::default(), (1..).zip(counts).map(stake).collect());
         let mut at = |s: u64| {
             let now = ClockReading::at_us(s * 1_000_000);
-            seat.decide_avoiding_primaries(
+            placement.decide_avoiding_primaries(
                 voters,
                 &colocated,
                 &[preferred.to_owned()],

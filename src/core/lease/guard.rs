@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_late_is_refused_and_told_by_whom() {
+    fn a_stale_epoch_is_refused_and_the_error_names_the_newer_epoch() {
         let mut guard = EpochGuard::new();
         assert_eq!(guard.admit(epoch(1, 7)), Ok(()));
         assert_eq!(guard.admit(epoch(1, 7)), Ok(()));

@@ -58,7 +58,7 @@ fn a_grant_is_held_only_after_an_acknowledged_renewal_named_it() {
 }
 
 #[test]
-fn the_pace_changes_when_a_renewal_is_due_and_never_how_long_the_lease_lasts() {
+fn the_renewal_rate_changes_when_a_renewal_is_due_but_never_how_long_the_lease_lasts() {
     let mut clock = holding();
     let lasts = clock.valid_until();
     assert_eq!(clock.next_renewal_at(), Some(at(1_500)));

@@ -49,7 +49,7 @@ fn clocks_that_agree_agree() {
 }
 
 #[test]
-fn a_slow_network_never_looks_like_a_bad_clock() {
+fn a_slow_network_is_never_mistaken_for_clock_skew() {
     let mut pair = pair(2);
     for second in 10..100 {
         let round_trip = if second % 3 == 0 { 900_000 } else { 100 };

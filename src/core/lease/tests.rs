@@ -276,10 +276,10 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
 
 /// I14 for one story.
 fn holds(story: &Story, weak: &Weak) -> bool {
-    let told = tell(story, weak);
-    let first_taken = told.taken.min(told.taken_by_fastest);
-    told.stopped.is_none_or(|stopped| stopped <= first_taken)
-        && told.named.is_none_or(|named| named <= told.taken_by_fastest)
+    let reported = tell(story, weak);
+    let first_taken = reported.taken.min(reported.taken_by_fastest);
+    reported.stopped.is_none_or(|stopped| stopped <= first_taken)
+        && reported.named.is_none_or(|named| named <= reported.taken_by_fastest)
 }
 
 proptest! {
@@ -287,9 +287,9 @@ proptest! {
 
     #[test]
     fn a_holder_has_stopped_before_any_node_may_take_its_lease(story in story()) {
-        let told = tell(&story, &SOUND);
+        let reported = tell(&story, &SOUND);
         prop_assert!(holds(&story, &SOUND), "stopped {:?}, taken {} or {}, named until {:?}",
-            told.stopped, told.taken, told.taken_by_fastest, told.named);
+            reported.stopped, reported.taken, reported.taken_by_fastest, reported.named);
     }
 }
 

@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn the_name_of_a_database_stays_one_value() {
-        for (dialect, wanted) in [
+        for (dialect, expected) in [
             (ConnectionSyntax::Words, r#" dbname='a\'s "b";\\?'"#),
             (ConnectionSyntax::Uri, "/a%27s%20%22b%22%3B%5C%3F?"),
             (ConnectionSyntax::Jdbc, "/a%27s%20%22b%22%3B%5C%3F?"),
@@ -192,7 +192,7 @@ mod tests {
                 balance: false,
             };
             let text = render_as(&servers(), &plan);
-            assert!(text.contains(wanted), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 }

@@ -97,7 +97,7 @@ mod tests {
         }
     }
 
-    fn told(routes: &Routes, client: &Locality) -> String {
+    fn reported(routes: &Routes, client: &Locality) -> String {
         let tier = |tier: &ReadTier<'_>| {
             let names: Vec<_> = tier.endpoints.iter().map(|one| one.instance.as_str()).collect();
             format!("{:?}[{}]", tier.distance, names.join(" "))
@@ -123,8 +123,8 @@ mod tests {
             (at("", ""), "Remote[a1 a2 b far] Primary[p]"),
             (at("", "b"), "Zone[b] Remote[a1 a2 far] Primary[p]"),
         ];
-        for (client, wanted) in cases {
-            assert_eq!(told(&table, &client), wanted, "{client:?}");
+        for (client, expected) in cases {
+            assert_eq!(reported(&table, &client), expected, "{client:?}");
         }
     }
 
@@ -132,9 +132,9 @@ mod tests {
     fn zones_without_regions_are_near_and_far_too_and_no_tier_is_empty() {
         let standbys = vec![one("a", at("", "a")), one("b", at("", "b"))];
         let table = routes(WriteRoute::Nobody(NoWriteRouteReason::Lapsed), standbys);
-        assert_eq!(told(&table, &at("", "b")), "Zone[b] Remote[a]");
+        assert_eq!(reported(&table, &at("", "b")), "Zone[b] Remote[a]");
         assert_eq!(
-            told(&routes(WriteRoute::Nobody(NoWriteRouteReason::Lapsed), vec![]), &at("", "b")),
+            reported(&routes(WriteRoute::Nobody(NoWriteRouteReason::Lapsed), vec![]), &at("", "b")),
             ""
         );
     }

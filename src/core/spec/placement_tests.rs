@@ -51,14 +51,14 @@ fn names(problems: &[SpecError], [field, reason, fix]: [&str; 3]) {
 }
 
 #[track_caller]
-fn refused(spec: &ServiceSpec, wanted: [&str; 3]) {
-    names(&spec.validate(&Timing::LAN), wanted);
+fn refused(spec: &ServiceSpec, expected: [&str; 3]) {
+    names(&spec.validate(&Timing::LAN), expected);
 }
 
 #[track_caller]
-fn warned(spec: &ServiceSpec, wanted: [&str; 3]) {
+fn warned(spec: &ServiceSpec, expected: [&str; 3]) {
     assert_eq!(spec.validate(&Timing::LAN), []);
-    names(&spec.warnings(), wanted);
+    names(&spec.warnings(), expected);
 }
 
 #[track_caller]
@@ -149,9 +149,9 @@ fn a_goal_whose_loss_blocks_writes_is_accepted_with_a_warning() {
     passes(&two);
     passes(&surviving(SurvivalTarget::Region, "eu eu us us ap", SyncScope::Regions));
 
-    let one_abroad = surviving(SurvivalTarget::Zone, "eu eu eu us", SyncScope::Regions);
-    warned(&one_abroad, [field, "without zone us/z4, commits of pg1 block", fix]);
+    let one_remote = surviving(SurvivalTarget::Zone, "eu eu eu us", SyncScope::Regions);
+    warned(&one_remote, [field, "without zone us/z4, commits of pg1 block", fix]);
     // The goal binds in the first region only.
-    let two_abroad = surviving(SurvivalTarget::Zone, "eu eu eu us us", SyncScope::Region);
-    warned(&two_abroad, [field, "without zone us/z4, commits of pg5 block", fix]);
+    let two_remote = surviving(SurvivalTarget::Zone, "eu eu eu us us", SyncScope::Region);
+    warned(&two_remote, [field, "without zone us/z4, commits of pg5 block", fix]);
 }

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lane_idle_longest_is_forgotten_first() {
+    fn the_idempotency_slot_idle_longest_is_evicted_first() {
         let ann = Principal::new(AccessRole::Client, "ann");
         let mut slots = ReplyCache::default();
         let most = MAX_IDEMPOTENCY_SLOTS as u64;
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_lanes_without_end_forgets_its_own_and_nobody_elses() {
+    fn a_principal_that_opens_too_many_idempotency_slots_evicts_only_its_own() {
         let (ann, bob) =
             (Principal::new(AccessRole::Client, "ann"), Principal::new(AccessRole::Client, "bob"));
         let mut slots = ReplyCache::default();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn among_principals_with_as_many_lanes_the_one_idle_longest_is_forgotten() {
+    fn among_principals_with_equally_many_slots_the_slot_idle_longest_is_evicted() {
         let who = |n: u64| Principal::new(AccessRole::Client, format!("c{n}"));
         let mut slots = ReplyCache::default();
         let most = MAX_IDEMPOTENCY_SLOTS as u64;

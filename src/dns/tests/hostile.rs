@@ -69,9 +69,9 @@ proptest! {
         more in proptest::collection::vec(any::<u8>(), 0..40),
     ) {
         let mut message = question(&name, kind.into());
-        if let Some(room) = edns {
+        if let Some(payload_size) = edns {
             let mut edns = Edns::new();
-            edns.set_max_payload(room);
+            edns.set_max_payload(payload_size);
             message.set_edns(edns);
         }
         let mut bytes = message.to_vec().unwrap();

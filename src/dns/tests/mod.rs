@@ -106,7 +106,7 @@ fn reply(world: &World, message: &Message) -> (Message, QueryOutcome) {
 }
 
 /// What is said of `name`: outcome, answers, and what else there is.
-fn told(world: &World, name: &str, kind: RecordType) -> String {
+fn answer_text(world: &World, name: &str, kind: RecordType) -> String {
     let (reply, outcome) = reply(world, &question(name, kind));
     let mut text = format!("{outcome:?}");
     for (section, records) in

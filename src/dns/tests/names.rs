@@ -21,9 +21,12 @@ fn no_name() -> String {
 fn the_primary_has_its_address_and_nothing_else() {
     let world = world(routes(&three(), None));
     let primary = "primary.orders.db.example.org";
-    assert_eq!(told(&world, primary, A), "Answered\nprimary.orders.db.example.org. 1 A 10.0.0.1");
+    assert_eq!(
+        answer_text(&world, primary, A),
+        "Answered\nprimary.orders.db.example.org. 1 A 10.0.0.1"
+    );
     for kind in [AAAA, SRV, TXT, CNAME, SOA, NS] {
-        assert_eq!(told(&world, primary, kind), none(), "{kind}");
+        assert_eq!(answer_text(&world, primary, kind), none(), "{kind}");
     }
 }
 
@@ -42,12 +45,16 @@ fn whoever_is_no_primary_any_more_or_not_yet_is_not_named() {
     for closed in closed {
         let world = world(routes(&three(), Some(closed)));
         for kind in [A, AAAA] {
-            assert_eq!(told(&world, "primary.orders.db.example.org", kind), none(), "{closed:?}");
+            assert_eq!(
+                answer_text(&world, "primary.orders.db.example.org", kind),
+                none(),
+                "{closed:?}"
+            );
         }
-        let ports = told(&world, "_postgresql._tcp.primary.orders.db.example.org", SRV);
+        let ports = answer_text(&world, "_postgresql._tcp.primary.orders.db.example.org", SRV);
         assert_eq!(ports, none(), "{closed:?}");
         // Standbys stay.
-        assert!(told(&world, "replicas.orders.db.example.org", A).ends_with(" A 10.0.0.2"));
+        assert!(answer_text(&world, "replicas.orders.db.example.org", A).ends_with(" A 10.0.0.2"));
     }
 }
 
@@ -56,17 +63,17 @@ fn replicas_are_standbys_and_the_primary_where_there_is_none() {
     let replicas = "replicas.orders.db.example.org";
     let both = world(routes(&three(), None));
     let owner = "replicas.orders.db.example.org. 1";
-    assert_eq!(told(&both, replicas, A), format!("Answered\n{owner} A 10.0.0.2"));
-    assert_eq!(told(&both, replicas, AAAA), format!("Answered\n{owner} AAAA fd00::3"));
+    assert_eq!(answer_text(&both, replicas, A), format!("Answered\n{owner} A 10.0.0.2"));
+    assert_eq!(answer_text(&both, replicas, AAAA), format!("Answered\n{owner} AAAA fd00::3"));
     let alone = world(routes(&three()[..1], None));
-    assert_eq!(told(&alone, replicas, A), format!("Answered\n{owner} A 10.0.0.1"));
+    assert_eq!(answer_text(&alone, replicas, A), format!("Answered\n{owner} A 10.0.0.1"));
     let nobody = world(routes(&three()[..1], Some(NoWriteRouteReason::Lapsed)));
-    assert_eq!(told(&nobody, replicas, A), none());
+    assert_eq!(answer_text(&nobody, replicas, A), none());
     // One address, one record, however many listen there.
     let mut all = three();
     all.push(one("pg4", "10.0.0.2:6000", at("eu", "a")));
     let twice = world(routes(&all, None));
-    assert_eq!(told(&twice, replicas, A), format!("Answered\n{owner} A 10.0.0.2"));
+    assert_eq!(answer_text(&twice, replicas, A), format!("Answered\n{owner} A 10.0.0.2"));
 }
 
 /// Another server may know; and what a resolver keeps until then is not taken back.
@@ -75,10 +82,10 @@ fn of_standbys_that_are_not_known_yet_nothing_is_said() {
     let young = Routes { reads_unknown: true, ..routes(&three()[..1], None) };
     let world = world(young);
     for name in ["replicas.orders", "_postgresql._tcp.replicas.orders"] {
-        let said = told(&world, &format!("{name}.db.example.org"), SRV);
+        let said = answer_text(&world, &format!("{name}.db.example.org"), SRV);
         assert_eq!(said, "NotHere", "{name}");
     }
-    assert!(told(&world, "primary.orders.db.example.org", A).ends_with(" A 10.0.0.1"));
+    assert!(answer_text(&world, "primary.orders.db.example.org", A).ends_with(" A 10.0.0.1"));
 }
 
 #[test]
@@ -86,7 +93,7 @@ fn srv_has_ports_the_nearest_first_and_the_primary_last() {
     let world = world(routes(&three(), None));
     let primary = "_postgresql._tcp.primary.orders.db.example.org";
     assert_eq!(
-        told(&world, primary, SRV),
+        answer_text(&world, primary, SRV),
         format!(
             "Answered\n{primary}. 1 SRV 0 100 5432 pg1.orders.db.example.org.\n\
              more pg1.orders.db.example.org. 1 A 10.0.0.1"
@@ -94,7 +101,7 @@ fn srv_has_ports_the_nearest_first_and_the_primary_last() {
     );
     let replicas = "_postgresql._tcp.replicas.orders.db.example.org";
     assert_eq!(
-        told(&world, replicas, SRV),
+        answer_text(&world, replicas, SRV),
         format!(
             "Answered\n{replicas}. 1 SRV 0 100 5433 pg2.orders.db.example.org.\n\
              {replicas}. 1 SRV 1 100 5434 pg3.orders.db.example.org.\n\
@@ -104,14 +111,14 @@ fn srv_has_ports_the_nearest_first_and_the_primary_last() {
              more pg1.orders.db.example.org. 1 A 10.0.0.1"
         )
     );
-    assert_eq!(told(&world, replicas, A), none());
+    assert_eq!(answer_text(&world, replicas, A), none());
     // What it names is there, fenced or not: it is no role.
     let closed = super::world(routes(&three(), Some(NoWriteRouteReason::Lapsed)));
     for world in [&world, &closed] {
-        let got = told(world, "pg1.orders.db.example.org", A);
+        let got = answer_text(world, "pg1.orders.db.example.org", A);
         assert_eq!(got, "Answered\npg1.orders.db.example.org. 1 A 10.0.0.1");
-        assert_eq!(told(world, "pg1.orders.db.example.org", AAAA), none());
-        assert_eq!(told(world, "pg9.orders.db.example.org", A), no_name());
+        assert_eq!(answer_text(world, "pg1.orders.db.example.org", AAAA), none());
+        assert_eq!(answer_text(world, "pg9.orders.db.example.org", A), no_name());
     }
 }
 
@@ -125,12 +132,12 @@ fn hosts_with_names_are_aliases_and_targets_themselves() {
     let world = world(routes(&all, None));
     let primary = "primary.orders.db.example.org";
     for kind in [A, AAAA, CNAME, TXT] {
-        let wanted = format!("Answered\n{primary}. 1 CNAME pg-a.example.net.");
-        assert_eq!(told(&world, primary, kind), wanted);
+        let expected = format!("Answered\n{primary}. 1 CNAME pg-a.example.net.");
+        assert_eq!(answer_text(&world, primary, kind), expected);
     }
-    let ports = told(&world, "_postgresql._tcp.primary.orders.db.example.org", SRV);
+    let ports = answer_text(&world, "_postgresql._tcp.primary.orders.db.example.org", SRV);
     assert!(ports.ends_with(" SRV 0 100 5432 pg-a.example.net."), "{ports}");
-    let one = told(&world, "b.orders.db.example.org", A);
+    let one = answer_text(&world, "b.orders.db.example.org", A);
     assert!(one.ends_with(" CNAME pg-b.example.net."), "{one}");
 
     // An alias names only one host, so equally near instances take turns.
@@ -147,7 +154,7 @@ fn hosts_with_names_are_aliases_and_targets_themselves() {
     // An alias stands alone: addresses go before names.
     let mixed = [all[0].clone(), all[1].clone(), super::one("c", "10.0.0.3:5432", at("us", ""))];
     let world = super::world(routes(&mixed, None));
-    let got = told(&world, "replicas.orders.db.example.org", A);
+    let got = answer_text(&world, "replicas.orders.db.example.org", A);
     assert!(got.starts_with("Answered\n") && got.ends_with(" A 10.0.0.3"), "{got}");
     assert_eq!(got.lines().count(), 2);
 }
@@ -162,12 +169,12 @@ fn who_cannot_be_said_in_dns_is_left_out_with_a_reason() {
     ];
     let world = world(routes(&all, None));
     // Their addresses can be said, their names cannot: SRV would lead elsewhere.
-    let primary = told(&world, "primary.orders.db.example.org", A);
+    let primary = answer_text(&world, "primary.orders.db.example.org", A);
     assert!(primary.ends_with(" A 10.0.0.1"), "{primary}");
-    let ports = told(&world, "_postgresql._tcp.replicas.orders.db.example.org", SRV);
+    let ports = answer_text(&world, "_postgresql._tcp.replicas.orders.db.example.org", SRV);
     assert_eq!(ports.lines().count(), 2, "{ports}");
     assert!(ports.ends_with("d.example.net."), "{ports}");
-    assert_eq!(told(&world, "c.orders.db.example.org", A), none(), "no alias to itself");
+    assert_eq!(answer_text(&world, "c.orders.db.example.org", A), none(), "no alias to itself");
     let why = |one: &RouteEndpoint| {
         zone().exclusion_reason("orders", one.instance.as_str(), &one.address).is_some()
     };
@@ -188,7 +195,7 @@ fn names_are_known_in_any_case_and_come_back_as_they_were_spelled() {
 fn what_lies_between_names_is_there_and_everything_else_is_not() {
     let world = world(routes(&three(), None));
     for name in ["orders", "_tcp.primary.orders", "_tcp.replicas.orders"] {
-        assert_eq!(told(&world, &format!("{name}.db.example.org"), A), none(), "{name}");
+        assert_eq!(answer_text(&world, &format!("{name}.db.example.org"), A), none(), "{name}");
     }
     let nowhere = [
         "billing",
@@ -203,7 +210,7 @@ fn what_lies_between_names_is_there_and_everything_else_is_not() {
         "primary",
     ];
     for name in nowhere {
-        assert_eq!(told(&world, &format!("{name}.db.example.org"), A), no_name(), "{name}");
+        assert_eq!(answer_text(&world, &format!("{name}.db.example.org"), A), no_name(), "{name}");
     }
 }
 
@@ -211,15 +218,15 @@ fn what_lies_between_names_is_there_and_everything_else_is_not() {
 fn the_zone_has_an_soa_and_servers() {
     let world = world(routes(&three(), None));
     let zone = "db.example.org";
-    let soa = told(&world, zone, SOA);
+    let soa = answer_text(&world, zone, SOA);
     assert_eq!(soa, format!("Answered\n{}", SOA_LINE.strip_prefix("auth ").unwrap()));
     let servers = "Answered\ndb.example.org. 1 NS ns.db.example.org.\n\
                    more ns.db.example.org. 1 A 192.0.2.53";
-    assert_eq!(told(&world, zone, NS), servers);
-    assert_eq!(told(&world, zone, A), none());
-    let own = told(&world, "ns.db.example.org", A);
+    assert_eq!(answer_text(&world, zone, NS), servers);
+    assert_eq!(answer_text(&world, zone, A), none());
+    let own = answer_text(&world, "ns.db.example.org", A);
     assert_eq!(own, "Answered\nns.db.example.org. 1 A 192.0.2.53");
-    assert_eq!(told(&world, "ns.db.example.org", AAAA), none());
+    assert_eq!(answer_text(&world, "ns.db.example.org", AAAA), none());
 
     let ns = ["ns1.example.org".to_owned(), "ns2.example.org".to_owned()];
     let named = Zone::new("db.example.org", 5, &ns, ([0, 0, 0, 0], 53).into()).unwrap();
@@ -286,22 +293,27 @@ fn what_is_too_long_for_a_datagram_is_had_over_tcp() {
         .collect();
     let world = world(routes(&many, None));
     let name = "_postgresql._tcp.replicas.orders.db.example.org";
-    let with = |room: Option<u16>| {
+    let with = |payload_size: Option<u16>| {
         let mut message = question(name, SRV);
-        if let Some(room) = room {
+        if let Some(payload_size) = payload_size {
             let mut edns = Edns::new();
-            edns.set_max_payload(room);
+            edns.set_max_payload(payload_size);
             message.set_edns(edns);
         }
         message.to_vec().unwrap()
     };
-    for (room, limit) in [(None, 512), (Some(100), 512), (Some(600), 600), (Some(65_535), 1232)] {
-        let (bytes, outcome) = answer(&zone(), &world, &with(room), DnsTransport::Udp);
+    for (payload_size, limit) in
+        [(None, 512), (Some(100), 512), (Some(600), 600), (Some(65_535), 1232)]
+    {
+        let (bytes, outcome) = answer(&zone(), &world, &with(payload_size), DnsTransport::Udp);
         let bytes = bytes.unwrap();
-        assert!(bytes.len() <= limit, "{} {room:?}", bytes.len());
+        assert!(bytes.len() <= limit, "{} {payload_size:?}", bytes.len());
         let reply = Message::from_vec(&bytes).unwrap();
-        assert!(reply.truncation && reply.answers.is_empty(), "{room:?}");
-        assert_eq!((reply.edns.is_some(), outcome), (room.is_some(), QueryOutcome::Answered));
+        assert!(reply.truncation && reply.answers.is_empty(), "{payload_size:?}");
+        assert_eq!(
+            (reply.edns.is_some(), outcome),
+            (payload_size.is_some(), QueryOutcome::Answered)
+        );
     }
     let (bytes, _) = answer(&zone(), &world, &with(None), DnsTransport::Tcp);
     let reply = Message::from_vec(&bytes.unwrap()).unwrap();

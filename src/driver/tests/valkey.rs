@@ -177,7 +177,7 @@ async fn only_redundant_copies_are_rotated_and_the_others_are_reported() {
 }
 
 #[tokio::test]
-async fn a_long_script_a_wrong_password_and_too_many_clients_do_not_look_like_death() {
+async fn a_long_script_a_wrong_password_and_too_many_clients_are_not_mistaken_for_a_crash() {
     for rig in Rig::each("busy-reply-threshold 10") {
         for (command, warning) in [
             ("EVAL 'while true do end' 0", ""),

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_byte_is_copied_once_and_only_the_newest_take_room() {
+    fn each_byte_is_copied_once_and_only_the_newest_use_disk_space() {
         let path = std::env::temp_dir().join(format!("regent-log-{}", std::process::id()));
         let (text, mut copied, mut out) = (vec![b'x'; 12 << 20], 0, Vec::new());
         std::fs::write(&path, &text).unwrap();

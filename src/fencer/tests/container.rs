@@ -61,14 +61,14 @@ fn fences_are_proven_and_neither_they_nor_a_quit_end_the_container() {
 
 #[test]
 fn the_kernel_ends_a_frozen_container_at_the_deadline_and_the_next_fencer_proves_it() {
-    for (init, keeper) in [(true, true), (true, false), (false, true)] {
+    for (init, supervisor) in [(true, true), (true, false), (false, true)] {
         let (rig, mut pod, mut fencer) = pod("pod-kernel");
         fencer.set_fence_budget(Duration::from_millis(250));
         start_runaways(&rig, &mut fencer);
         let until = in_ms(2_000);
         fencer.arm(&arm(5, 1, until)).unwrap();
         wait(|| !fencer.status().unwrap().kernel.unwrap().is_late);
-        let frozen = [init.then(|| pod.init()), keeper.then(|| pod.keeper())];
+        let frozen = [init.then(|| pod.init()), supervisor.then(|| pod.supervisor())];
         frozen.into_iter().flatten().for_each(|pid| signal("STOP", pid));
         rig.wait_left(|count| count == 0);
         let late_ms = clock::now().since(until).0 / 1_000;
@@ -81,10 +81,10 @@ fn the_kernel_ends_a_frozen_container_at_the_deadline_and_the_next_fencer_proves
 }
 
 #[test]
-fn a_kill_with_a_frozen_keeper_gets_no_receipt_and_ends_the_container() {
+fn a_kill_with_a_frozen_supervisor_writes_no_stop_record_and_ends_the_container() {
     let (rig, mut pod, mut fencer) = pod("pod-keeper");
     start_runaways(&rig, &mut fencer);
-    signal("STOP", pod.keeper());
+    signal("STOP", pod.supervisor());
     fencer.request_stop(StopMode::Kill, Duration::ZERO).unwrap();
     assert!(!pod.ends_well());
     assert_eq!((rig.last_receipt(), rig.left()), (None, vec![]));
@@ -206,7 +206,7 @@ fn where_the_kernel_refuses_the_trace_the_fencer_is_weak_and_says_why() {
     let Containment::Weak { reason } = status.protection else { panic!("it is armed") };
     assert!(reason.contains("refuses to trace") && status.kernel.is_none(), "{reason}");
     assert_eq!((rig.wait_receipt(1).proof, rig.left()), (TerminationProof::Namespace, vec![]));
-    signal("KILL", pod.keeper());
+    signal("KILL", pod.supervisor());
     assert!(!pod.ends_well());
 }
 

@@ -15,7 +15,9 @@ use regent_fencer::receipt::{TerminationProof, TerminationReason};
 use regent_fencer::wire::{FencerRefusal, StartDeadline};
 use regent_fencer::{FencerClient, clock};
 
-use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, keeper, signal, wait};
+use crate::rig::{
+    LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, signal, supervisor, wait,
+};
 
 /// The kernel's deadline lies in the middle of it.
 const BUDGET: Duration = Duration::from_millis(400);
@@ -26,7 +28,7 @@ const LATE_MS: u64 = 1_000;
 struct Kept {
     rig: Rig,
     fencer: FencerClient,
-    keeper: i32,
+    supervisor: i32,
 }
 
 impl Kept {
@@ -38,8 +40,8 @@ impl Kept {
             eprintln!("SKIPPED: without a namespace there is no keeper");
             return None;
         }
-        let keeper = keeper(&fencer);
-        Some(Self { rig, fencer, keeper })
+        let supervisor = supervisor(&fencer);
+        Some(Self { rig, fencer, supervisor })
     }
 
     /// Programs that run away, until `ms` from now.
@@ -67,7 +69,7 @@ impl Kept {
         );
         assert_eq!(receipt.reason, TerminationReason::NamespaceKilled);
         assert!(self.fencer.has_exited());
-        wait(|| !exists(self.keeper));
+        wait(|| !exists(self.supervisor));
         self.rig.launch();
     }
 }
@@ -77,10 +79,10 @@ fn last(until: ClockReading) -> u64 {
 }
 
 #[test]
-fn with_keeper_and_init_frozen_everything_ends_at_the_deadline() {
+fn with_supervisor_and_init_frozen_every_process_ends_at_the_deadline() {
     let Some(mut kept) = Kept::new("kernel-both") else { return };
     let until = kept.run(700);
-    signal("STOP", kept.keeper);
+    signal("STOP", kept.supervisor);
     signal("STOP", kept.fencer.pid());
     kept.ends(until);
 }
@@ -94,16 +96,16 @@ fn with_the_init_alone_frozen_everything_ends_at_the_deadline() {
 }
 
 #[test]
-fn the_end_of_the_keeper_is_the_end_of_all() {
+fn every_process_ends_when_the_supervisor_dies() {
     let Some(mut kept) = Kept::new("kernel-killed") else { return };
     kept.run(600_000);
     for name in ["TERM", "INT", "HUP", "QUIT", "USR1", "PIPE", "ALRM"] {
-        signal(name, kept.keeper);
+        signal(name, kept.supervisor);
     }
     // Time for a signal that would end it.
     std::thread::sleep(Duration::from_millis(50));
     kept.fencer.status().unwrap();
-    signal("KILL", kept.keeper);
+    signal("KILL", kept.supervisor);
     let gone = await_fencer_exit(&kept.rig.options.state_dir, LONG).unwrap();
     assert_eq!(gone.proof, TerminationProof::Namespace);
     assert_eq!(kept.rig.left(), Vec::<i32>::new());
@@ -111,10 +113,10 @@ fn the_end_of_the_keeper_is_the_end_of_all() {
 
 /// What the keeper does not confirm has not moved.
 #[test]
-fn with_the_keeper_alone_frozen_the_earlier_deadline_stands() {
+fn with_only_the_supervisor_frozen_the_earlier_deadline_applies() {
     let Some(mut kept) = Kept::new("kernel-unconfirmed") else { return };
     let until = kept.run(900);
-    signal("STOP", kept.keeper);
+    signal("STOP", kept.supervisor);
     let renewed = kept.fencer.arm(&arm(5, 2, in_ms(600_000))).unwrap();
     assert!(renewed.lease.until.unwrap().boottime_us > last(until));
     let kernel = renewed.kernel.unwrap();
@@ -124,9 +126,9 @@ fn with_the_keeper_alone_frozen_the_earlier_deadline_stands() {
 
 /// The kernel must hold a first deadline before anything rests on it.
 #[test]
-fn nothing_with_a_deadline_is_started_while_the_keeper_is_frozen() {
+fn nothing_with_a_deadline_is_started_while_the_supervisor_is_frozen() {
     let Some(mut kept) = Kept::new("kernel-first") else { return };
-    signal("STOP", kept.keeper);
+    signal("STOP", kept.supervisor);
     let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(600_000))));
     let refused = kept.fencer.start(&command);
     let Err(FencerClientError::Refused(FencerRefusal::CannotStart(why))) = refused else {
@@ -137,7 +139,7 @@ fn nothing_with_a_deadline_is_started_while_the_keeper_is_frozen() {
     kept.fencer.start(&kept.rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
     let promoted = kept.fencer.arm(&arm(5, 1, in_ms(600_000))).unwrap();
     assert!(promoted.kernel.unwrap().is_late);
-    signal("CONT", kept.keeper);
+    signal("CONT", kept.supervisor);
     wait(|| !kept.fencer.status().unwrap().kernel.unwrap().is_late);
 }
 
@@ -187,7 +189,7 @@ fn renewals_in_time_keep_everything_alive_and_the_last_one_counts() {
         std::thread::sleep(Duration::from_millis(10));
     }
     wait(|| kept.fencer.status().unwrap().kernel.unwrap().until_us == Some(last(until)));
-    signal("STOP", kept.keeper);
+    signal("STOP", kept.supervisor);
     signal("STOP", kept.fencer.pid());
     kept.ends(until);
 }
@@ -237,7 +239,7 @@ fn in_a_frozen_cgroup_everything_ends_at_the_deadline() {
 fn traced_and_stopped_everything_ends_at_the_deadline() {
     let Some(mut kept) = Kept::new("kernel-traced") else { return };
     let until = kept.run(900);
-    for pid in [kept.keeper, kept.fencer.pid()].map(Pid::from_raw) {
+    for pid in [kept.supervisor, kept.fencer.pid()].map(Pid::from_raw) {
         if let Err(error) = ptrace::attach(pid) {
             eprintln!("NOT RUN: {error}");
             return;
@@ -246,7 +248,7 @@ fn traced_and_stopped_everything_ends_at_the_deadline() {
     }
     kept.rig.wait_left(|count| count == 0);
     // A tracer has to take note of the end of what it traces.
-    for pid in [kept.keeper, kept.fencer.pid()].map(Pid::from_raw) {
+    for pid in [kept.supervisor, kept.fencer.pid()].map(Pid::from_raw) {
         waitpid(pid, None).unwrap();
     }
     kept.ends(until);
@@ -307,7 +309,7 @@ fn starved_of_processor_time_they_end_everything_all_the_same() {
     };
     let Some(mut kept) = Kept::new("kernel-starved") else { return };
     let until = kept.run(900);
-    starved.take(kept.keeper);
+    starved.take(kept.supervisor);
     starved.take(kept.fencer.pid());
     kept.rig.wait_left(|count| count == 0);
     let late_us = clock::now().boottime_us.saturating_sub(until.boottime_us);

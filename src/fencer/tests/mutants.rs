@@ -17,12 +17,12 @@ fn pod_without(rig: &Rig, rule: &str) -> Pod {
     Pod::with(rig, &[], &["env", &format!("{}={}", regent_faults::DIR_VARIABLE, rig.dir.display())])
 }
 
-fn lies_beside_a_frozen_keeper(rule: &str) -> bool {
+fn records_a_false_stop_while_the_supervisor_is_frozen(rule: &str) -> bool {
     let rig = Rig::new("mutant-keeper");
     let pod = pod_without(&rig, rule);
     let mut fencer = attach(&rig, 1);
     start_runaways(&rig, &mut fencer);
-    signal("STOP", pod.keeper());
+    signal("STOP", pod.supervisor());
     fencer.request_stop(StopMode::Kill, std::time::Duration::ZERO).unwrap();
     wait(|| rig.last_receipt().is_some() || fencer.has_exited());
     rig.last_receipt().is_some_and(|it| it.proof == TerminationProof::Namespace)
@@ -48,7 +48,9 @@ fn lies_on_a_snapshot(rule: &str, starts: usize) -> bool {
 fn a_receipt_is_false_without_each_rule_of_the_container_and_true_with_it() {
     for (mutant, name) in Mutant::CONTAINER_MUTANTS {
         let lies = |rule| match mutant {
-            Mutant::SupervisorFindsNone => lies_beside_a_frozen_keeper(rule),
+            Mutant::SupervisorFindsNone => {
+                records_a_false_stop_while_the_supervisor_is_frozen(rule)
+            }
             Mutant::SameLock => lies_on_a_snapshot(rule, 1),
             Mutant::DoubtPassesOn => lies_on_a_snapshot(rule, 2),
             _ => panic!("{name} has no trial"),

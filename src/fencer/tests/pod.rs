@@ -50,7 +50,7 @@ impl Pod {
         first_child(self.unshare.id().cast_signed()).unwrap()
     }
 
-    pub fn keeper(&self) -> i32 {
+    pub fn supervisor(&self) -> i32 {
         first_child(self.init()).unwrap()
     }
 

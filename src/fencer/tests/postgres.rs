@@ -185,7 +185,7 @@ fn a_second_start_on_the_host_is_refused_while_one_runs_inside() {
 }
 
 #[test]
-fn postgres_stops_and_reloads_and_its_end_is_told() {
+fn postgres_stops_and_reloads_and_its_exit_is_reported() {
     let Some(cluster) = Cluster::new("pg-stop") else { return };
     let mut fencer = cluster.rig.launch();
     let status = fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();

@@ -162,7 +162,7 @@ pub fn proof_of(status: &FencerStatus) -> TerminationProof {
 }
 
 /// The parent of the init as the host sees it: what holds its deadline in the kernel.
-pub fn keeper(fencer: &FencerClient) -> i32 {
+pub fn supervisor(fencer: &FencerClient) -> i32 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", fencer.pid())).unwrap();
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
     parent.trim().parse().unwrap()

@@ -9,7 +9,7 @@ use regent_fencer::wire::{
     FencerEvent, FencerPhase, FencerRefusal, ServerSignal, SignalTarget, StartDeadline, StopMode,
 };
 
-use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, keeper, wait};
+use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, supervisor, wait};
 
 #[test]
 fn a_second_start_is_refused_while_one_runs() {
@@ -37,7 +37,7 @@ fn a_second_fencer_on_the_same_directory_is_refused() {
 }
 
 #[test]
-fn an_exit_is_told_at_once_and_takes_the_rest_with_it() {
+fn an_exit_is_reported_at_once_and_ends_the_remaining_processes() {
     let rig = Rig::new("exit");
     let mut fencer = rig.launch();
     let mut events = fencer.watch().unwrap();
@@ -161,7 +161,7 @@ fn the_program_gets_no_rights_no_blocked_signals_and_no_environment_of_the_fence
 }
 
 #[test]
-fn a_receipt_that_cannot_be_written_is_not_told_and_nothing_starts() {
+fn a_stop_record_that_cannot_be_written_is_not_reported_and_nothing_starts() {
     let rig = Rig::new("disk");
     let mut fencer = rig.launch();
     let mut events = fencer.watch().unwrap();
@@ -235,9 +235,9 @@ fn fencer_and_program_have_a_cgroup_each_which_is_gone_after_them() {
         assert_eq!(cgroup(pid), format!("{}database", own.strip_suffix("fencer").unwrap()));
     }
     fencer.stop(StopMode::Kill, LONG).unwrap();
-    let keeper = keeper(&fencer);
+    let supervisor = supervisor(&fencer);
     fencer.quit().unwrap();
-    wait(|| fencer.has_exited() && !exists(keeper));
+    wait(|| fencer.has_exited() && !exists(supervisor));
     // The next fencer removes the cgroups, even if another agent launches it.
     let other = Rig::new("cgroup-next");
     let next = other.launch();

@@ -14,7 +14,7 @@ use regent_fencer::wire::{FencerPhase, StartDeadline};
 use crate::rig::{Rig, arm, in_ms, wait};
 
 #[test]
-fn the_last_feeding_before_a_deadline_leaves_room_for_its_timeout() {
+fn the_last_watchdog_keepalive_before_a_deadline_allows_for_its_timeout() {
     let mut rig = Rig::new("watchdog");
     let path = rig.dir.join("watchdog");
     nix::unistd::mkfifo(&path, Mode::S_IRWXU).unwrap();

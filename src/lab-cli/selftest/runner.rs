@@ -193,7 +193,7 @@ impl<'a> Selftest<'a> {
                 round,
                 family: (*family).to_owned(),
                 what: (*what).to_owned(),
-                wanted_ns: begun_ns,
+                planned_ns: begun_ns,
                 begun_ns,
                 ended_ns: self.clock.now_ns(),
                 missed: done.clone().err().unwrap_or_default(),

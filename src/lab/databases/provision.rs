@@ -550,7 +550,7 @@ mod tests {
         dial_ms: 1,
     };
 
-    fn wanted(mode: ReplicationMode, instances: u64) -> DatabaseOptions {
+    fn desired(mode: ReplicationMode, instances: u64) -> DatabaseOptions {
         DatabaseOptions {
             engine: Default::default(),
             instances: RegionCounts::single_region(instances),
@@ -578,13 +578,13 @@ mod tests {
         let ground = ground();
         for (mode, least) in [(ReplicationMode::Quorum, 2), (ReplicationMode::Lease, 1)] {
             for count in least..=MAX_INSTANCES {
-                let databases = plan_databases(&lab(), &wanted(mode, count), &ground).unwrap();
+                let databases = plan_databases(&lab(), &desired(mode, count), &ground).unwrap();
                 let problems = service_spec(&databases).unwrap().validate(&LAN);
                 assert!(problems.is_empty(), "{mode:?} {count}: {problems:?}");
                 assert_eq!(databases.instances.len() as u64, count);
             }
             for count in [least - 1, MAX_INSTANCES + 1] {
-                let refused = plan_databases(&lab(), &wanted(mode, count), &ground);
+                let refused = plan_databases(&lab(), &desired(mode, count), &ground);
                 assert!(matches!(refused, Err(DatabaseError::Size { .. })), "{mode:?} {count}");
             }
         }
@@ -594,7 +594,7 @@ mod tests {
     fn instances_are_in_zones_of_their_own_and_no_port_is_given_twice() {
         let ground = ground();
         let databases =
-            plan_databases(&lab(), &wanted(ReplicationMode::Quorum, 3), &ground).unwrap();
+            plan_databases(&lab(), &desired(ReplicationMode::Quorum, 3), &ground).unwrap();
         let zones: Vec<&str> = databases.instances.iter().map(|one| one.zone.as_str()).collect();
         assert_eq!(zones, ["a", "b", "c"]);
         let mut ports: Vec<String> = databases

@@ -206,17 +206,17 @@ mod tests {
         let at = |ms: u64| ClockReading::at_us(ms * 1_000);
         let (shared, primary) = (SimulatedServiceState::new(), "a".parse().expect("a name"));
         let poll_mode = PollingMode::Rest(STANDBY_IDLE_INTERVAL);
-        let mut senses = SimulatedProbes {
+        let mut probes = SimulatedProbes {
             poll_mode,
             origin: at(0),
             ..SimulatedProbes::new("orders", at(10_000))
         };
         shared.set_failure(&primary, HostFailure::Silent(at(300)));
-        senses.hosts_changed();
-        assert!(!senses.observe_peer(&shared, &primary, at(699)).has_failed());
-        let sight = senses.observe_peer(&shared, &primary, at(700));
+        probes.hosts_changed();
+        assert!(!probes.observe_peer(&shared, &primary, at(699)).has_failed());
+        let sight = probes.observe_peer(&shared, &primary, at(700));
         assert!(sight.has_failed() && !sight.refused && sight.last_answer_age_ms == Some(410));
-        assert!(senses.stream_state(&shared, &primary, at(1_999)).0);
-        assert!(!senses.stream_state(&shared, &primary, at(2_000)).0);
+        assert!(probes.stream_state(&shared, &primary, at(1_999)).0);
+        assert!(!probes.stream_state(&shared, &primary, at(2_000)).0);
     }
 }

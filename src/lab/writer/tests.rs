@@ -26,7 +26,7 @@ struct Server {
 
 impl Server {
     fn new(what: &str) -> Self {
-        let wanted = DatabaseOptions {
+        let desired = DatabaseOptions {
             engine: Default::default(),
             instances: 1.into(),
             mode: ReplicationMode::Lease,
@@ -38,7 +38,7 @@ impl Server {
             cutovers: Default::default(),
         };
         let ground =
-            Prerequisites::detect(&wanted).expect("PostgreSQL: scripts/install/setup installs it");
+            Prerequisites::detect(&desired).expect("PostgreSQL: scripts/install/setup installs it");
         let dir = std::env::temp_dir().join(format!("regent-writer-{}-{what}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).unwrap();

@@ -160,7 +160,7 @@ impl Rig {
 
     async fn instruction(&mut self) -> Instruction {
         match self.next().await.unwrap() {
-            FromCoordinator::Instruction(told) => *told,
+            FromCoordinator::Instruction(instructed) => *instructed,
             other => panic!("{other:?}"),
         }
     }
@@ -232,7 +232,7 @@ fn seen(run_state: ServerRunState) -> Observation {
 }
 
 #[tokio::test]
-async fn an_accepted_agent_is_told_its_instruction_now_and_whenever_it_changes() {
+async fn an_accepted_agent_receives_its_instruction_at_once_and_whenever_it_changes() {
     let mut rig = Rig::attach(vec![accepted()]);
     let (number, outcome) = rig.outcome().await;
     assert_eq!(number, HELLO_REQUEST_NUMBER);
@@ -240,25 +240,25 @@ async fn an_accepted_agent_is_told_its_instruction_now_and_whenever_it_changes()
     // Rows from before the start say nothing of it, and nothing is told of them.
     rig.apply(9, vec![put(declared())]);
     rig.apply(10, vec![role(7, 10, DesiredRole::Wait)]);
-    let told = rig.instruction().await;
-    assert_eq!(told.directive.order, DesiredRole::Wait);
-    assert_eq!(told.spec, declared());
+    let instructed = rig.instruction().await;
+    assert_eq!(instructed.directive.order, DesiredRole::Wait);
+    assert_eq!(instructed.spec, declared());
     rig.apply(11, vec![role(7, 11, follow("b"))]);
-    let told = rig.instruction().await;
-    assert_eq!(told.directive.revision, Revision(11));
-    assert_eq!(told.upstream().unwrap().address, "b.example.org:5432");
+    let instructed = rig.instruction().await;
+    assert_eq!(instructed.directive.revision, Revision(11));
+    assert_eq!(instructed.upstream().unwrap().address, "b.example.org:5432");
     // An entry that changes nothing of it is not told; a new address is.
     rig.apply(12, vec![role(7, 11, follow("b"))]);
     let mut moved = declared();
     moved.instances[1].address = "elsewhere:5432".into();
     rig.apply(13, vec![put(moved)]);
-    let told = rig.instruction().await;
-    assert_eq!(told.upstream().unwrap().address, "elsewhere:5432");
-    assert_eq!(told.read_at.1, Revision(13));
+    let instructed = rig.instruction().await;
+    assert_eq!(instructed.upstream().unwrap().address, "elsewhere:5432");
+    assert_eq!(instructed.read_at.1, Revision(13));
 }
 
 #[tokio::test]
-async fn a_start_that_is_repeated_and_changes_nothing_is_told_what_was_ordered_meanwhile() {
+async fn a_repeated_start_that_changes_nothing_receives_the_directive_issued_meanwhile() {
     let mut rig = Rig::attach(vec![accepted()]);
     // The stream before it broke, and the order came then; the answer is of a later entry, which
     // changed no row, so that no newer rows will come.
@@ -267,8 +267,8 @@ async fn a_start_that_is_repeated_and_changes_nothing_is_told_what_was_ordered_m
         rig.outcome().await,
         (HELLO_REQUEST_NUMBER, AgentRequestOutcome::Accepted { .. })
     ));
-    let told = rig.instruction().await;
-    assert_eq!((told.directive.order, told.read_at.1), (follow("b"), Revision(6)));
+    let instructed = rig.instruction().await;
+    assert_eq!((instructed.directive.order, instructed.read_at.1), (follow("b"), Revision(6)));
     // Rows of another start of it, from before this one, say nothing to it.
     let mut other = Rig::attach(vec![accepted()]);
     other.apply(6, vec![put(declared()), role(3, 6, follow("b"))]);
@@ -281,7 +281,7 @@ async fn a_start_that_is_repeated_and_changes_nothing_is_told_what_was_ordered_m
 }
 
 #[test]
-fn a_pause_is_told_only_where_renewals_can_say_that_it_is_obeyed() {
+fn a_pause_is_sent_only_if_renewals_can_confirm_that_it_is_obeyed() {
     let (RowChange::Service(_, service), RowChange::Role(_, Some(was))) =
         (put(declared()), role(7, 6, follow("b")))
     else {
@@ -290,16 +290,16 @@ fn a_pause_is_told_only_where_renewals_can_say_that_it_is_obeyed() {
     let (since, by, reason) = (Revision(5), "ann".to_owned(), "by hand".to_owned());
     let paused = Some(ServicePause { since, by, reason: reason.into() });
     let role = Some(Arc::new(ServiceRole { paused, ..(*was).clone() }));
-    for (feature_level, told) in [(ROLES_LEVEL, None), (RENEWAL_REPORTS_LEVEL, Some(since))] {
+    for (feature_level, instructed) in [(ROLES_LEVEL, None), (RENEWAL_REPORTS_LEVEL, Some(since))] {
         let (service, role) = (service.clone(), role.clone());
         let rows = InstructionRows { service, role, feature_level, ..InstructionRows::default() };
         let instruction = build_instruction(&rows, &name("a"), SessionId(5)).unwrap();
-        assert_eq!(instruction.paused, told, "level {feature_level}");
+        assert_eq!(instruction.paused, instructed, "level {feature_level}");
     }
 }
 
 #[tokio::test]
-async fn a_refused_start_is_told_nothing_and_may_be_said_again() {
+async fn a_refused_start_receives_no_instruction_and_may_be_retried() {
     let refused = Reply::Rejected(Rejection::FeatureLevel { need: 2, have: 1 });
     let mut rig = Rig::attach(vec![Ok(refused), accepted()]);
     rig.apply(10, vec![put(declared()), role(7, 10, DesiredRole::Wait)]);
@@ -415,7 +415,7 @@ async fn the_relay_holds_an_agent_until_the_leader_knows_that_it_is_gone() {
     assert_eq!(rig.relay.count(), 1, "nobody has been told");
 }
 
-fn told(
+fn instructed(
     instance: &str,
     stream: u64,
     age_ms: u64,
@@ -461,22 +461,22 @@ fn the_desk_takes_what_is_newest_and_only_of_declared_instances_and_only_of_a_le
     let run = |observations: &ObservationStore| {
         observations.facts().latest_report(&orders(), &name("a")).map(|f| f.observation.run_state)
     };
-    let up = || vec![told("a", 1, 0, Some(ServerRunState::Primary), false)];
+    let up = || vec![instructed("a", 1, 0, Some(ServerRunState::Primary), false)];
     assert!(!observations.record_batch(&state, NodeId(1), up(), now), "it does not lead");
     assert!(observations.open());
     assert!(observations.record_batch(&state, NodeId(1), up(), now));
     assert_eq!(run(&observations), Some(ServerRunState::Primary));
     // The agent is at another node by now; what the one before has left of it is older.
-    let moved = vec![told("a", 1, 0, Some(ServerRunState::Stopping), false)];
+    let moved = vec![instructed("a", 1, 0, Some(ServerRunState::Stopping), false)];
     assert!(observations.record_batch(&state, NodeId(2), moved, now.plus(Micros::from_ms(50))));
-    let late = vec![told("a", 1, 90, Some(ServerRunState::Primary), true)];
+    let late = vec![instructed("a", 1, 90, Some(ServerRunState::Primary), true)];
     assert!(observations.record_batch(&state, NodeId(1), late, now.plus(Micros::from_ms(60))));
     assert_eq!(run(&observations), Some(ServerRunState::Stopping));
     assert_eq!(
         observations.facts().latest_report(&orders(), &name("a")).unwrap().disconnected_at,
         None
     );
-    let gone = vec![told("a", 1, 0, None, true)];
+    let gone = vec![instructed("a", 1, 0, None, true)];
     assert!(observations.record_batch(&state, NodeId(2), gone, now.plus(Micros::from_ms(70))));
     assert!(
         observations
@@ -487,7 +487,7 @@ fn the_desk_takes_what_is_newest_and_only_of_declared_instances_and_only_of_a_le
             .is_some()
     );
 
-    let stranger = vec![told("x", 1, 0, Some(ServerRunState::Primary), false)];
+    let stranger = vec![instructed("x", 1, 0, Some(ServerRunState::Primary), false)];
     assert!(observations.record_batch(&state, NodeId(1), stranger, now));
     assert!(observations.facts().latest_report(&orders(), &name("x")).is_none());
     observations.service_changed(&ReplicatedState::default(), &orders());
@@ -527,12 +527,12 @@ fn an_agent_of_an_ended_node_counts_as_lost_once_its_database_refuses_connection
     observations.record_batch(
         &state,
         NodeId(1),
-        vec![told("a", 1, 0, Some(ServerRunState::Primary), false)],
+        vec![instructed("a", 1, 0, Some(ServerRunState::Primary), false)],
         now,
     );
     observations.relay_ended(NodeId(1), now);
     assert!(!is_lost(), "the agent may be on its way to the next node");
-    let mut standby = told("b", 1, 0, Some(ServerRunState::Standby), false);
+    let mut standby = instructed("b", 1, 0, Some(ServerRunState::Standby), false);
     let sight = PeerReachability {
         instance: name("a"),
         last_answer_age_ms: None,

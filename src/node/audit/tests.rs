@@ -55,16 +55,16 @@ async fn numbers(stream: BoxStream<'static, Result<AuditRecord, Status>>) -> Vec
 async fn an_export_tells_the_history_and_then_the_window_once_and_in_order() {
     let dir = TempDir::new("export");
     let (history, window) = split(&dir, 2_500, 2_200);
-    let told = |first, limit| {
+    let reported = |first, limit| {
         let stream =
             AuditExports::default().begin(history.clone(), nothing(), window.clone(), first, limit);
         numbers(stream.unwrap())
     };
-    assert_eq!(told(1, usize::MAX).await, (1..=2_500).collect::<Vec<_>>());
-    assert_eq!(told(2_150, 100).await, (2_150..2_250).collect::<Vec<_>>());
-    assert_eq!(told(2_400, usize::MAX).await, (2_400..=2_500).collect::<Vec<_>>());
-    assert_eq!(told(7, 3).await, [7, 8, 9]);
-    assert_eq!(told(9_000, 3).await, [0_u64; 0]);
+    assert_eq!(reported(1, usize::MAX).await, (1..=2_500).collect::<Vec<_>>());
+    assert_eq!(reported(2_150, 100).await, (2_150..2_250).collect::<Vec<_>>());
+    assert_eq!(reported(2_400, usize::MAX).await, (2_400..=2_500).collect::<Vec<_>>());
+    assert_eq!(reported(7, 3).await, [7, 8, 9]);
+    assert_eq!(reported(9_000, 3).await, [0_u64; 0]);
 }
 
 /// After its node has joined, the history begins with what left the window since.
@@ -77,7 +77,7 @@ async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node
     let window = all.split_off(5_500);
     history.record(&all[4_900..]);
     assert!(history.flush(Duration::from_secs(20)));
-    let told = |others| {
+    let reported = |others| {
         let begun = AuditExports::default().begin(
             history.clone(),
             Arc::new(Others(others)),
@@ -87,9 +87,9 @@ async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node
         );
         numbers(begun.unwrap())
     };
-    assert_eq!(told(0).await, (4_901..=6_000).collect::<Vec<_>>());
-    assert_eq!(told(2_300).await, (1..=2_300).chain(4_901..=6_000).collect::<Vec<_>>());
-    assert_eq!(told(4_900).await, (1..=6_000).collect::<Vec<_>>());
+    assert_eq!(reported(0).await, (4_901..=6_000).collect::<Vec<_>>());
+    assert_eq!(reported(2_300).await, (1..=2_300).chain(4_901..=6_000).collect::<Vec<_>>());
+    assert_eq!(reported(4_900).await, (1..=6_000).collect::<Vec<_>>());
     assert!(history.missing().is_empty());
 }
 

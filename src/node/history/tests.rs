@@ -201,7 +201,7 @@ async fn a_changed_record_is_noticed_and_fetched_again() {
 }
 
 #[tokio::test]
-async fn what_the_queue_had_no_room_for_is_a_gap_and_is_filled() {
+async fn records_dropped_by_a_full_queue_leave_a_gap_that_is_filled() {
     let dir = TempDir::new("history-gap");
     let opened = open(&dir, None);
     let records = chain(500, "");
@@ -241,7 +241,7 @@ async fn a_source_that_offers_forged_records_is_not_believed() {
 }
 
 #[tokio::test]
-async fn after_a_restore_the_records_of_the_former_life_make_room() {
+async fn after_a_restore_new_records_replace_those_of_the_former_incarnation() {
     let dir = TempDir::new("history-restored");
     let opened = open(&dir, None);
     let former = chain(400, "former life");

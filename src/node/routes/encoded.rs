@@ -120,7 +120,7 @@ mod tests {
 
     /// Unused audiences must make room, because a client may name any place.
     #[test]
-    fn audiences_that_nobody_belongs_to_any_more_make_room() {
+    fn audiences_without_members_are_pruned() {
         let all = RouteAudiences::default();
         let stays = from(&all, "stays", "");
         for at in 0..10_000 {

@@ -85,8 +85,8 @@ fn apply(hub: &RouteHub, state: &ReplicatedState, revision: u64, changes: Vec<Ro
     hub.applied(state, &AppliedEntry { revision, reply, changes, clocks, audit });
 }
 
-fn primary(told: &NewestTable) -> Option<String> {
-    Some(told.as_ref()?.write.primary()?.instance.to_string())
+fn primary(reported: &NewestTable) -> Option<String> {
+    Some(reported.as_ref()?.write.primary()?.instance.to_string())
 }
 
 fn fact(run_state: ServerRunState) -> InstanceFact {
@@ -111,7 +111,7 @@ fn judge_b(hub: &RouteHub) {
 }
 
 #[test]
-fn those_who_ask_are_told_by_belief_as_it_is_then_and_nothing_once_the_node_stops() {
+fn route_queries_reflect_current_liveness_and_get_nothing_once_the_coordinator_stops() {
     let ((hub, belief), state) = (hub(), state());
     let declared = hub.watch_declarations();
     assert!(hub.current(&orders()).is_none(), "nobody follows it");
@@ -183,59 +183,59 @@ async fn a_revision_that_changes_no_route_reaches_followers_a_second_later() {
     }
 }
 
-fn holds(told: &NewestTable) -> bool {
-    let table = told.as_ref().unwrap();
+fn holds(reported: &NewestTable) -> bool {
+    let table = reported.as_ref().unwrap();
     matches!(table.write, WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true }))
 }
 
 #[test]
-fn a_node_that_has_only_begun_to_look_takes_nothing_back_for_a_while() {
+fn a_coordinator_that_just_began_to_track_liveness_withdraws_no_route_for_a_while() {
     let (belief, state) = (Arc::new(Belief::default()), state());
     let mut hub = RouteHub::new(belief.clone());
     hub.initial_liveness_wait = Duration::from_millis(50);
     let begun = Instant::now();
     let mut spec = declared();
     spec.policy = Policy::default_for(ReplicationMode::Lease);
-    let mut told = hub.subscribe(&state, &orders()).unwrap();
+    let mut reported = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![put(spec), serves("a", 10)]);
-    while holds(&told.borrow_and_update()) {
+    while holds(&reported.borrow_and_update()) {
         assert!(hub.sweep());
     }
     assert!(begun.elapsed() >= hub.initial_liveness_wait, "{:?}", begun.elapsed());
     // Once it believed, the end of belief is the end.
     belief.0.lock().insert(SessionId(5));
-    assert!(hub.sweep() && primary(&told.borrow_and_update()).is_some());
+    assert!(hub.sweep() && primary(&reported.borrow_and_update()).is_some());
     belief.0.lock().clear();
-    assert!(hub.sweep() && !holds(&told.borrow_and_update()));
+    assert!(hub.sweep() && !holds(&reported.borrow_and_update()));
 }
 
 #[test]
 fn nobody_is_named_before_this_node_believes_and_not_after() {
     let ((hub, belief), state) = (hub(), state());
-    let mut told = hub.subscribe(&state, &orders()).unwrap();
+    let mut reported = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![serves("a", 10)]);
-    assert_eq!(primary(&told.borrow_and_update()), None);
+    assert_eq!(primary(&reported.borrow_and_update()), None);
     for believed in [true, false, true] {
         match believed {
             true => assert!(belief.0.lock().insert(SessionId(5))),
             false => assert!(belief.0.lock().remove(&SessionId(5))),
         }
-        assert!(!told.has_changed().unwrap());
-        assert!(hub.sweep() && told.has_changed().unwrap());
-        assert_eq!(primary(&told.borrow_and_update()).is_some(), believed);
+        assert!(!reported.has_changed().unwrap());
+        assert!(hub.sweep() && reported.has_changed().unwrap());
+        assert_eq!(primary(&reported.borrow_and_update()).is_some(), believed);
     }
 }
 
 #[test]
 fn what_the_leader_says_of_a_standby_reaches_followers_here_and_there() {
     let ((leader, _), (there, _), state) = (hub(), hub(), state());
-    let mut told = [&leader, &there].map(|hub| hub.subscribe(&state, &orders()).unwrap());
+    let mut reported = [&leader, &there].map(|hub| hub.subscribe(&state, &orders()).unwrap());
     judge_b(&leader);
     let (rows, at) = leader.fitness_changes_since(0, 10);
     assert_eq!((rows.len(), at), (1, *leader.watch_fitness().borrow()));
     there.apply_leader_fitness(&state, rows);
-    for told in &mut told {
-        let reads = told.borrow_and_update().as_ref().unwrap().reads.clone();
+    for reported in &mut reported {
+        let reads = reported.borrow_and_update().as_ref().unwrap().reads.clone();
         assert_eq!(reads.iter().map(|one| one.instance.as_str()).collect::<Vec<_>>(), ["b"]);
     }
     assert_eq!(leader.fitness_changes_since(at, 10), (Vec::new(), at));
@@ -243,18 +243,18 @@ fn what_the_leader_says_of_a_standby_reaches_followers_here_and_there() {
     let down =
         InstanceFact { received_at: ClockReading::at_us(9), ..fact(ServerRunState::Standby) };
     there.evaluate_fitness((&orders(), &name("b")), Some(&down), None, ClockReading::at_us(9));
-    assert!(!told[1].has_changed().unwrap());
+    assert!(!reported[1].has_changed().unwrap());
     there.evaluate_fitness(
         (&orders(), &name("b")),
         Some(&fact(ServerRunState::Down)),
         None,
         ClockReading::at_us(9),
     );
-    assert!(told[1].borrow_and_update().as_ref().unwrap().reads.is_empty());
+    assert!(reported[1].borrow_and_update().as_ref().unwrap().reads.is_empty());
 }
 
-fn unknown(told: &NewestTable) -> bool {
-    told.as_ref().unwrap().reads_unknown
+fn unknown(reported: &NewestTable) -> bool {
+    reported.as_ref().unwrap().reads_unknown
 }
 
 /// Such a node must not send readers to the primary meanwhile. Nor may it tell other nodes that
@@ -263,11 +263,11 @@ fn unknown(told: &NewestTable) -> bool {
 fn a_node_that_was_just_started_knows_no_standby_until_it_has_heard_and_listened() {
     let ((hub, belief), state) = (hub(), state());
     belief.0.lock().insert(SessionId(5));
-    let mut told = hub.subscribe(&state, &orders()).unwrap();
+    let mut reported = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![serves("a", 10)]);
-    assert!(unknown(&told.borrow_and_update()) && unknown(&hub.resolve(&state, &orders())));
+    assert!(unknown(&reported.borrow_and_update()) && unknown(&hub.resolve(&state, &orders())));
     hub.settle_after(Duration::ZERO);
-    assert!(hub.sweep() && unknown(&told.borrow_and_update()), "cut off, it knows no more");
+    assert!(hub.sweep() && unknown(&reported.borrow_and_update()), "cut off, it knows no more");
     hub.settle_after(Duration::MAX);
 
     // Now it leads: the primary's agent comes first, and a standby that cannot be judged yet.
@@ -282,20 +282,22 @@ fn a_node_that_was_just_started_knows_no_standby_until_it_has_heard_and_listened
     hub.evaluate_fitness((&orders(), &name("b")), Some(&alone), None, ClockReading::at_us(0));
     let (rows, _) = hub.fitness_changes_since(0, 10);
     assert_eq!(rows.len(), 1, "of b it says nothing to the others");
-    assert!(unknown(&told.borrow_and_update()));
+    assert!(unknown(&reported.borrow_and_update()));
     // The other standby is silent: it has listened for long enough.
-    assert!(hub.sweep() && unknown(&told.borrow_and_update()));
+    assert!(hub.sweep() && unknown(&reported.borrow_and_update()));
     hub.settle_after(Duration::ZERO);
     assert!(!unknown(&hub.resolve(&state, &orders())));
-    assert!(hub.sweep() && told.has_changed().unwrap() && !unknown(&told.borrow_and_update()));
+    assert!(
+        hub.sweep() && reported.has_changed().unwrap() && !unknown(&reported.borrow_and_update())
+    );
 
     // A standby that is heard of ends it at once.
     let (young, _) = self::hub();
-    let mut told = young.subscribe(&state, &orders()).unwrap();
-    assert!(unknown(&told.borrow_and_update()));
+    let mut reported = young.subscribe(&state, &orders()).unwrap();
+    assert!(unknown(&reported.borrow_and_update()));
     let fit = ReadFitness { reads: true, ..ReadFitness::default() };
     young.apply_leader_fitness(&state, vec![(orders(), name("b"), fit)]);
-    assert!(!unknown(&told.borrow_and_update()));
+    assert!(!unknown(&reported.borrow_and_update()));
 }
 
 #[test]
@@ -316,27 +318,27 @@ fn what_is_said_of_instances_that_are_not_declared_is_forgotten() {
 #[test]
 fn what_is_said_of_an_instance_before_it_is_declared_here_counts_once_it_is() {
     let ((hub, _), state) = (hub(), state());
-    let mut told = hub.subscribe(&state, &orders()).unwrap();
+    let mut reported = hub.subscribe(&state, &orders()).unwrap();
     let fit = |reads| ReadFitness { reads, ..ReadFitness::default() };
     hub.apply_leader_fitness(&state, vec![(orders(), name("late"), fit(true))]);
-    let names = |told: &NewestTable| -> Vec<String> {
-        let reads = &told.as_ref().unwrap().reads;
+    let names = |reported: &NewestTable| -> Vec<String> {
+        let reads = &reported.as_ref().unwrap().reads;
         reads.iter().map(|one| one.instance.to_string()).collect()
     };
-    assert!(names(&told.borrow_and_update()).is_empty());
+    assert!(names(&reported.borrow_and_update()).is_empty());
     let mut spec = declared();
     let late = spec.instances[1].clone();
     spec.instances.push(InstanceSpec { name: name("late"), ..late });
     apply(&hub, &state, 20, vec![put(spec)]);
-    assert_eq!(names(&told.borrow_and_update()), ["late"]);
+    assert_eq!(names(&reported.borrow_and_update()), ["late"]);
     // It is taken away and declared again, which this node hears of after what is said of it now.
     apply(&hub, &state, 21, vec![put(declared())]);
-    assert!(names(&told.borrow_and_update()).is_empty());
+    assert!(names(&reported.borrow_and_update()).is_empty());
     let mut spec = declared();
     let late = spec.instances[1].clone();
     spec.instances.push(InstanceSpec { name: name("late"), ..late });
     apply(&hub, &state, 22, vec![put(spec)]);
-    assert_eq!(names(&told.borrow_and_update()), ["late"]);
+    assert_eq!(names(&reported.borrow_and_update()), ["late"]);
     // Whatever is said of those that are never declared, the newest of it alone is kept.
     for at in 0..5_000 {
         hub.apply_leader_fitness(&state, vec![(orders(), name(&format!("x{at}")), fit(true))]);
@@ -345,7 +347,7 @@ fn what_is_said_of_an_instance_before_it_is_declared_here_counts_once_it_is() {
 }
 
 #[test]
-fn rows_are_told_once_in_the_order_of_their_last_change_and_in_parts() {
+fn rows_are_sent_once_in_batches_in_the_order_of_their_last_change() {
     let mut fits = fitness_table::FitnessTable::default();
     let row = |at: &str, lag_bytes| {
         (orders(), name(at), ReadFitness { lag_bytes, ..ReadFitness::default() })
@@ -362,9 +364,9 @@ fn rows_are_told_once_in_the_order_of_their_last_change_and_in_parts() {
 #[test]
 fn a_node_that_stops_ends_every_table_and_takes_no_follower() {
     let ((hub, _), state) = (hub(), state());
-    let told = hub.subscribe(&state, &orders()).unwrap();
+    let reported = hub.subscribe(&state, &orders()).unwrap();
     hub.close();
-    assert!(told.has_changed().is_err());
+    assert!(reported.has_changed().is_err());
     assert_eq!(hub.subscribe(&state, &orders()).unwrap_err().code(), Code::Unavailable);
 }
 

@@ -148,8 +148,8 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_has_an_end_stops_the_node_only_by_a_panic() {
         let duties = BackgroundTasks::default();
-        let (told, ended) = tokio::sync::oneshot::channel();
-        duties.spawn_once("come up", async move { told.send(()).expect("somebody waits") });
+        let (receiver, ended) = tokio::sync::oneshot::channel();
+        duties.spawn_once("come up", async move { receiver.send(()).expect("somebody waits") });
         ended.await.expect("it ran");
         tokio::task::yield_now().await;
         assert_eq!(*duties.watch_fatal_error().borrow(), None);

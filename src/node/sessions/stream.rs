@@ -297,7 +297,7 @@ mod tests {
 
     /// The gate forgets after two intervals of silence, so only the usual pace is sure to close it (C5).
     #[test]
-    fn a_resting_primary_that_hears_nothing_is_held_back_once_it_renews_at_the_usual_pace() {
+    fn an_idle_primary_that_gets_no_reply_is_held_back_once_it_renews_at_the_usual_rate() {
         let (mut gate, heard) = (RenewalGate::new(3_000, 300), RenewalNumber(1));
         gate.record_ack_sent(heard, ClockReading::at_us(0));
         let seldom = PRIMARY_IDLE_INTERVAL.0 + RENEWAL_BATCH_DELAY.0;

@@ -104,7 +104,7 @@ struct World {
     state: Arc<RwLock<ReplicatedState>>,
     leader: Arc<Leader>,
     clock: Arc<Hand>,
-    keeper: RenewalCollector,
+    collector: RenewalCollector,
     refused: Arc<Mutex<Vec<(Principal, SessionId)>>>,
     metrics: Arc<Metrics>,
 }
@@ -146,12 +146,12 @@ impl World {
             }),
             metrics: metrics.clone(),
         };
-        let keeper = RenewalCollector::start(
+        let collector = RenewalCollector::start(
             CollectorConfig { window: Duration::from_millis(2) },
             parts,
             &BackgroundTasks::default(),
         );
-        Self { state, leader, clock, keeper, refused, metrics }
+        Self { state, leader, clock, collector, refused, metrics }
     }
 
     fn open(&self) -> SessionId {
@@ -179,7 +179,7 @@ impl World {
 
     fn connect(&self, who: Principal) -> Client {
         let (to, incoming) = mpsc::unbounded_channel();
-        let stream = self.keeper.handle_stream(who, UnboundedReceiverStream::new(incoming));
+        let stream = self.collector.handle_stream(who, UnboundedReceiverStream::new(incoming));
         Client { to: Some(to), stream: Box::pin(stream), left: Vec::new() }
     }
 }

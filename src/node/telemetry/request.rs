@@ -187,10 +187,10 @@ mod tests {
             tokio::task::yield_now().await;
             current().map(|id| id.to_string())
         };
-        let told = with_request_id(RequestId::from_message_field("deploy-42"), work).await;
-        assert_eq!(told.as_deref(), Some("deploy-42"));
-        let told = with_request_id_sync(&RequestId::Ours(7), current);
-        assert_eq!(told.map(|id| id.to_string()).as_deref(), Some("0000000000000007"));
+        let reported = with_request_id(RequestId::from_message_field("deploy-42"), work).await;
+        assert_eq!(reported.as_deref(), Some("deploy-42"));
+        let reported = with_request_id_sync(&RequestId::Ours(7), current);
+        assert_eq!(reported.map(|id| id.to_string()).as_deref(), Some("0000000000000007"));
         assert!(current().is_none());
     }
 

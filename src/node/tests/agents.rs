@@ -174,17 +174,17 @@ async fn the_leader_explains_a_service_and_says_what_stands_against_an_operation
     let seen = fact.expect("the leader has heard of it").observation.unwrap();
     assert_eq!(seen.run(), v1::observation::Run::Standby);
 
-    let wanted = |reason: &str| RoleChangeRequest {
+    let desired = |reason: &str| RoleChangeRequest {
         service: name.clone(),
         to: None,
         reason: reason.to_owned(),
         seen: None,
     };
-    let none = operator.switchover(&wanted("a drill")).await.unwrap_err();
+    let none = operator.switchover(&desired("a drill")).await.unwrap_err();
     assert_eq!(none.refused.unwrap().rule, "not_adopted");
-    let why = operator.switchover(&wanted(" ")).await.unwrap_err();
+    let why = operator.switchover(&desired(" ")).await.unwrap_err();
     assert_eq!(why.refused.unwrap().field, "reason");
-    let may_not = client.failover(&wanted("a drill")).await.unwrap_err();
+    let may_not = client.failover(&desired("a drill")).await.unwrap_err();
     assert_eq!(may_not.status.code(), Code::PermissionDenied);
     let approve = operator.answer_approval(&name, regent_core::id::Revision(1), true, "yes").await;
     assert_eq!(approve.unwrap_err().status.code(), Code::PermissionDenied);

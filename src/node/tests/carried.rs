@@ -18,9 +18,9 @@ fn call(id: u64, method: &str, request: Vec<u8>) -> v1::Call {
     v1::Call { id, ttl_ms: 5_000, method, request, request_id: String::new() }
 }
 
-fn open(id: u64, lane: u64) -> v1::Call {
+fn open(id: u64, slot: u64) -> v1::Call {
     let request = v1::OpenSessionRequest {
-        request: Some(v1::RequestId { client: lane, serial: 1 }),
+        request: Some(v1::RequestId { client: slot, serial: 1 }),
         ttl_ms: 10_000,
         nonce: 7,
         ..v1::OpenSessionRequest::default()

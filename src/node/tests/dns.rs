@@ -44,13 +44,13 @@ async fn ask(at: SocketAddr, name: &str) -> (u8, u16) {
     (reply[3] & 0x0f, u16::from_be_bytes([reply[6], reply[7]]))
 }
 
-async fn until(at: SocketAddr, name: &str, wanted: (u8, u16)) -> Vec<(u8, u16)> {
+async fn until(at: SocketAddr, name: &str, expected: (u8, u16)) -> Vec<(u8, u16)> {
     let begun = Instant::now();
     let mut seen = Vec::new();
     loop {
         seen.push(ask(at, name).await);
         seen.dedup();
-        if seen.last() == Some(&wanted) {
+        if seen.last() == Some(&expected) {
             return seen;
         }
         assert!(begun.elapsed() < PATIENCE, "{name}: {seen:?}");
@@ -126,6 +126,6 @@ async fn a_port_for_dns_that_is_taken_stops_the_start_and_names_it() {
     let config = crate::config::NodeConfig { dns, ..config };
     let began =
         crate::runtime::run::RunningCoordinator::start_on(config, free().await, free().await).await;
-    let told = began.err().expect("the port is taken").to_string();
-    assert!(told.contains(&listen) && told.contains("DNS"), "{told}");
+    let reported = began.err().expect("the port is taken").to_string();
+    assert!(reported.contains(&listen) && reported.contains("DNS"), "{reported}");
 }

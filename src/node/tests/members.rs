@@ -67,9 +67,9 @@ async fn a_cluster_whose_only_node_is_replaced_keeps_the_first_audit_record() {
     assert_eq!(admin.transfer_leader(Some(id)).await.unwrap(), id);
     admin.remove_member(NodeId(1)).await.unwrap();
     let history = &node.context().audit_history;
-    let told = history.list(1, AUDIT_WINDOW);
-    assert_eq!(told.records.len(), AUDIT_WINDOW, "{:?}", history.status());
-    verify(told.records.iter().map(Arc::as_ref), AuditAnchor::default())
+    let reported = history.list(1, AUDIT_WINDOW);
+    assert_eq!(reported.records.len(), AUDIT_WINDOW, "{:?}", history.status());
+    verify(reported.records.iter().map(Arc::as_ref), AuditAnchor::default())
         .expect("from the beginning");
 }
 

@@ -88,8 +88,8 @@ pub async fn ensure(
     let mut metadata =
         json!({ "name": request.secret, "labels": of.labels(LEAF), "ownerReferences": [owner] });
     if of.spec.issuer_ref.is_some() {
-        let wanted = json!({ "metadata": metadata, "spec": certificate_spec(of, request) });
-        kube.apply(CERTIFICATE, wanted).await.map_err(|error| match error.code() {
+        let desired = json!({ "metadata": metadata, "spec": certificate_spec(of, request) });
+        kube.apply(CERTIFICATE, desired).await.map_err(|error| match error.code() {
             Some(404) => Error::other("spec.issuerRef requires cert-manager; install it"),
             _ => error,
         })?;

@@ -182,10 +182,10 @@ fn a_restored_claim_is_kept_and_a_new_member_takes_its_slot() {
 
 #[test]
 fn a_bad_volume_is_retired_only_while_a_majority_answers() {
-    let retires = |change: fn(&mut CoordinatorSlot), flaw| {
+    let retires = |change: fn(&mut CoordinatorSlot), defect| {
         let mut facts = cluster(3);
         change(&mut facts.slots[2]);
-        assert_eq!(steps(&facts), [("3", SlotStep::Retire(flaw))]);
+        assert_eq!(steps(&facts), [("3", SlotStep::Retire(defect))]);
         (facts.cluster_id, facts.earlier_data) = (None, Some("a claim".into()));
         assert_eq!(steps(&facts), []);
     };

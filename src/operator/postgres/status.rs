@@ -345,14 +345,14 @@ mod tests {
                 problems: vec![problem],
                 ..Default::default()
             });
-            let wanted = if code.severity() == Severity::Ok {
+            let expected = if code.severity() == Severity::Ok {
                 "noproblem".to_owned()
             } else {
                 word.replace('_', "")
             };
             assert_eq!(
                 (shown.status == "True", shown.reason.to_lowercase()),
-                (code.severity() == Severity::Ok, wanted)
+                (code.severity() == Severity::Ok, expected)
             );
         }
     }

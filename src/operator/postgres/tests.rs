@@ -33,7 +33,7 @@ fn spec(mut fields: Value) -> Spec {
     serde_json::from_value(fields).expect("valid")
 }
 
-fn wanted(spec: &Spec) -> Result<Declaration, String> {
+fn desired(spec: &Spec) -> Result<Declaration, String> {
     declaration::from_spec(&"db".parse().expect("a name"), spec)
 }
 
@@ -62,7 +62,7 @@ impl World {
         let mut nodes =
             ReportedServiceState { is_established: true, ..ReportedServiceState::default() };
         nodes.declared = Some(
-            declaration::declarations_to_try(wanted(&spec).ok().as_ref(), &instances, &nodes)
+            declaration::declarations_to_try(desired(&spec).ok().as_ref(), &instances, &nodes)
                 .remove(0)
                 .0,
         );
@@ -213,7 +213,7 @@ fn a_drain_moves_a_running_primary_to_a_worker_that_stays() {
 #[test]
 fn the_switchover_of_a_drain_follows_the_other_evictions_within_a_limit() {
     // A cordon alone, a usual drain, and a pod that never ends.
-    for (moves_until_s, wanted_s) in [(0, 2), (3, 5), (60, 10)] {
+    for (moves_until_s, expected_s) in [(0, 2), (3, 5), (60, 10)] {
         let (mut world, mut memory, began) =
             (World::new(json!({})), ReconcileState::default(), Instant::now());
         world.instances[0].is_drained = true;
@@ -223,7 +223,7 @@ fn the_switchover_of_a_drain_follows_the_other_evictions_within_a_limit() {
                 memory.awaits_evictions(&world.instances, *s <= moves_until_s, now);
             world.step().is_some()
         });
-        assert_eq!(asked_s, Some(wanted_s));
+        assert_eq!(asked_s, Some(expected_s));
     }
 }
 
@@ -332,7 +332,7 @@ fn failed_starts_beside_a_pending_restart_name_the_settings() {
 fn a_wrong_resource_names_each_field_and_keeps_no_replacement_out() {
     let settings = json!({ "parameters": { "fsync": "off" } });
     let wrong = json!({ "policy": { "sync_standbys": 3 }, "postgresql": settings });
-    let error = wanted(&spec(wrong)).expect_err("wrong");
+    let error = desired(&spec(wrong)).expect_err("wrong");
     assert!(
         error.contains("spec.policy.sync_standbys: ")
             && error.contains("spec.postgresql.parameters.fsync: ")
@@ -494,8 +494,8 @@ fn a_full_volume_stalls_behind_any_other_problem_and_gets_one_event() {
     let (mut world, mut memory) = (World::new(json!({})), ReconcileState::default());
     world.nodes.health.problems = vec![problem("writes_down", ""), problem("disk_full", "no room")];
     assert!(world.stalls("VolumeFull", "no room; raise spec.storage.size"));
-    let told = [(); 2].map(|()| memory.new_problems(&world.nodes, Instant::now()).len());
-    assert_eq!(told, [2, 0]);
+    let reported = [(); 2].map(|()| memory.new_problems(&world.nodes, Instant::now()).len());
+    assert_eq!(reported, [2, 0]);
 }
 
 #[test]
@@ -513,7 +513,7 @@ fn a_drain_that_needs_the_only_standby_names_the_setting() {
 fn no_manifest_drops_what_the_published_secret_or_regent_needs() {
     for (field, name) in [("roles", "app"), ("roles", "regent_agent"), ("databases", "app")] {
         let wrong = spec(json!({ field: [{ "name": name, "ensure": "absent" }] }));
-        assert!(wanted(&wrong).is_err_and(|it| it.contains(&format!("spec.{field}: "))), "{name}");
+        assert!(desired(&wrong).is_err_and(|it| it.contains(&format!("spec.{field}: "))), "{name}");
     }
 }
 

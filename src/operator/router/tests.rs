@@ -66,9 +66,9 @@ impl Rig {
     /// The writes.
     fn after(&mut self, ms: u64) -> String {
         self.now += Duration::from_millis(ms);
-        let (wanted, mut writes) = (self.view.desired_routes(self.now), Vec::new());
+        let (desired, mut writes) = (self.view.desired_routes(self.now), Vec::new());
         for (slice, (name, route)) in
-            self.slices.iter_mut().zip([("rw", wanted.write), ("ro", wanted.reads)])
+            self.slices.iter_mut().zip([("rw", desired.write), ("ro", desired.reads)])
         {
             let Some(next) = slice::updated_slice(slice, route.as_ref(), &self.pods) else {
                 continue;

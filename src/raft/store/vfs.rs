@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_may_give_back_is_told_from_what_is_broken() {
+    fn resource_exhaustion_is_distinguished_from_other_io_errors() {
         for code in [libc::ENOSPC, libc::EDQUOT, libc::EMFILE, libc::ENFILE, libc::ENOMEM] {
             assert!(is_resource_exhausted(&io::Error::from_raw_os_error(code)), "{code}");
         }

@@ -226,7 +226,7 @@ async fn a_node_without_such_streams_and_a_large_request_are_asked_by_themselves
 }
 
 #[tokio::test]
-async fn nobody_at_the_address_is_told_to_every_caller_at_once() {
+async fn a_refused_connection_is_reported_to_every_caller_at_once() {
     let rig = rig().await;
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();

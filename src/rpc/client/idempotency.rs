@@ -73,16 +73,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_has_one_write_at_a_time_and_its_serial_rises() {
-        let lanes = IdempotencyPool::default();
-        let (a, b) = (lanes.take(), lanes.take());
+    fn an_idempotency_slot_has_one_write_at_a_time_and_its_serial_increases() {
+        let slots = IdempotencyPool::default();
+        let (a, b) = (slots.take(), slots.take());
         assert_ne!(a.request().client, b.request().client);
         let first = b.request();
         drop(b);
-        let again = lanes.take().request();
+        let again = slots.take().request();
         assert_eq!(again.client, first.client);
         assert_eq!(again.serial.0, first.serial.0 + 1);
         drop(a);
-        assert_eq!(lanes.free.lock().expect("not poisoned").len(), 2);
+        assert_eq!(slots.free.lock().expect("not poisoned").len(), 2);
     }
 }

@@ -338,71 +338,72 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
     let directive = (number(), order());
     let role = (epoch(), prop::option::of(instance()), prop::option::of(set()), any::<u64>());
     let flags = (any::<[bool; 4]>(), revision(), revision());
-    let told = (at(), directive, role, flags, spec());
-    let told = told.prop_map(|(read_at, (number, order), role, (flags, paused, fence), spec)| {
-        let DirectiveNumber { epoch, revision } = number;
-        let told = Instruction {
-            read_at,
-            directive: Directive { epoch, revision, order },
-            epoch: role.0,
-            holder: role.1,
-            sync_set: role.2,
-            lease_revision: Revision(role.3),
-            is_sync_set_covered: flags[0],
-            promoted: flags[1],
-            routes_open: flags[2],
-            timeline: 7,
-            paused,
-            fence,
-            spec,
-            policy_revision: Revision(role.3 / 2),
-            switchover_to_prepare: flags[0].then_some(Revision(9)),
-            is_expected_primary: flags[3],
-            is_rpo_lifted: flags[1],
-            is_kept_down: flags[2],
-            outside: flags[1].then_some(regent_core::role::outside::ExternalSourceDirective {
-                tag: u64::MAX,
-                takeover_revision: flags[0].then_some(Revision(7)),
-                has_taken_over: flags[2],
-            }),
-            settings: flags[1].then(|| InstructedSettings {
-                parameters: [("work_mem".to_owned(), "4MB".to_owned())].into(),
-                access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),
-                ident: vec!["apps shop.example.org shop".to_owned()],
-                clone_sources: vec!["pg2".parse().unwrap()],
-            }),
-            site: None,
-            cutover: None,
-            verify: flags[0].then(|| regent_core::verify::VerifyOrder {
-                id: Revision(5),
-                subject: "shop".parse().unwrap(),
-                effort: regent_core::verify::VerifyEffort { is_deep: flags[1], max_mib_s: 7 },
-                per_instance_parameters: vec!["work_mem".to_owned()],
-                other_site: "us".to_owned(),
-            }),
-            data_difference: flags[2].then(|| "a row".to_owned()),
-            stream_names: flags[0]
-                .then(|| ("pg2".parse().unwrap(), "pg2.tag".to_owned()))
-                .into_iter()
-                .collect(),
-            must_repeat_start: flags[1],
-            renews_rarely: flags[2],
-            compares_clocks_rarely: flags[3],
-            relays: [("pg3".parse().unwrap(), "pg2".parse().unwrap())].into(),
-            has_differences: flags[2],
-            backups_suspect_until: flags[1].then_some(regent_core::time::WallMs(7)),
-            lineage: Default::default(),
-            idle_polling_interval_ms: 580 * u64::from(flags[0]),
-            drill_fault: flags[3].then_some((
-                Revision(4),
-                if flags[0] { DrillFault::Kill } else { DrillFault::Cut { seconds: 3 } },
-            )),
-            has_permit: flags[3] && flags[1],
-            maintenance_task: flags[3]
-                .then_some((Revision(3), MaintenanceKind::Restart { in_place: flags[0] })),
-        };
-        FromCoordinator::Instruction(Box::new(told))
-    });
+    let reported = (at(), directive, role, flags, spec());
+    let reported =
+        reported.prop_map(|(read_at, (number, order), role, (flags, paused, fence), spec)| {
+            let DirectiveNumber { epoch, revision } = number;
+            let reported = Instruction {
+                read_at,
+                directive: Directive { epoch, revision, order },
+                epoch: role.0,
+                holder: role.1,
+                sync_set: role.2,
+                lease_revision: Revision(role.3),
+                is_sync_set_covered: flags[0],
+                promoted: flags[1],
+                routes_open: flags[2],
+                timeline: 7,
+                paused,
+                fence,
+                spec,
+                policy_revision: Revision(role.3 / 2),
+                switchover_to_prepare: flags[0].then_some(Revision(9)),
+                is_expected_primary: flags[3],
+                is_rpo_lifted: flags[1],
+                is_kept_down: flags[2],
+                outside: flags[1].then_some(regent_core::role::outside::ExternalSourceDirective {
+                    tag: u64::MAX,
+                    takeover_revision: flags[0].then_some(Revision(7)),
+                    has_taken_over: flags[2],
+                }),
+                settings: flags[1].then(|| InstructedSettings {
+                    parameters: [("work_mem".to_owned(), "4MB".to_owned())].into(),
+                    access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),
+                    ident: vec!["apps shop.example.org shop".to_owned()],
+                    clone_sources: vec!["pg2".parse().unwrap()],
+                }),
+                site: None,
+                cutover: None,
+                verify: flags[0].then(|| regent_core::verify::VerifyOrder {
+                    id: Revision(5),
+                    subject: "shop".parse().unwrap(),
+                    effort: regent_core::verify::VerifyEffort { is_deep: flags[1], max_mib_s: 7 },
+                    per_instance_parameters: vec!["work_mem".to_owned()],
+                    other_site: "us".to_owned(),
+                }),
+                data_difference: flags[2].then(|| "a row".to_owned()),
+                stream_names: flags[0]
+                    .then(|| ("pg2".parse().unwrap(), "pg2.tag".to_owned()))
+                    .into_iter()
+                    .collect(),
+                must_repeat_start: flags[1],
+                renews_rarely: flags[2],
+                compares_clocks_rarely: flags[3],
+                relays: [("pg3".parse().unwrap(), "pg2".parse().unwrap())].into(),
+                has_differences: flags[2],
+                backups_suspect_until: flags[1].then_some(regent_core::time::WallMs(7)),
+                lineage: Default::default(),
+                idle_polling_interval_ms: 580 * u64::from(flags[0]),
+                drill_fault: flags[3].then_some((
+                    Revision(4),
+                    if flags[0] { DrillFault::Kill } else { DrillFault::Cut { seconds: 3 } },
+                )),
+                has_permit: flags[3] && flags[1],
+                maintenance_task: flags[3]
+                    .then_some((Revision(3), MaintenanceKind::Restart { in_place: flags[0] })),
+            };
+            FromCoordinator::Instruction(Box::new(reported))
+        });
     let check = (any::<u64>(), texts()).prop_map(|(number, words)| {
         let parameters = words.iter().map(|word| (word.clone(), "1".to_owned())).collect();
         FromCoordinator::Check(SettingsCheck {
@@ -412,7 +413,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             access: Some(words),
         })
     });
-    prop_oneof![answer, told, check]
+    prop_oneof![answer, reported, check]
 }
 
 #[test]
@@ -435,7 +436,7 @@ proptest! {
     fn what_a_node_says_survives_the_wire(said in from_coordinator()) {
         let wire = match &said {
             FromCoordinator::Answer(number, outcome) => answer_to_proto(*number, outcome, 3),
-            FromCoordinator::Instruction(told) => instruction_to_proto(told, 3),
+            FromCoordinator::Instruction(reported) => instruction_to_proto(reported, 3),
             FromCoordinator::Check(check) => settings_check_message(check),
             FromCoordinator::Keys(_) | FromCoordinator::Call => unreachable!("the strategy makes none"),
         };
@@ -540,7 +541,7 @@ fn where_health_checks_are_answered_is_an_address_and_nothing_else() {
 
 #[test]
 fn an_order_that_is_not_known_is_never_guessed() {
-    let told = v1::Instruction {
+    let reported = v1::Instruction {
         directive: Some(v1::Directive::default()),
         spec: Some(v1::ServiceSpec {
             name: "orders".into(),
@@ -552,7 +553,7 @@ fn an_order_that_is_not_known_is_never_guessed() {
         }),
         ..v1::Instruction::default()
     };
-    let message = Some(v1::coordinator_message::Message::Instruction(told));
+    let message = Some(v1::coordinator_message::Message::Instruction(reported));
     let unknown = coordinator_message_from_proto(v1::CoordinatorMessage { message }).unwrap_err();
     assert_eq!(unknown.field, "instruction.directive.order");
 }

@@ -40,7 +40,7 @@ fn what_is_issued_can_be_loaded_and_says_who_it_is() {
 }
 
 #[test]
-fn an_address_is_named_as_older_libpq_looks_for_it_once_after_a_rotation_too() {
+fn a_certificate_lists_an_ip_address_once_for_older_libpq_even_after_a_rotation() {
     let pki = Pki::new();
     let mut request = CertificateRequest::new(AccessRole::Agent, "orders/pg1");
     request.names = vec!["127.0.0.1".to_owned(), "pg1.example".to_owned()];

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_leave_places_for_agents_agents_for_people_and_people_for_nodes() {
+    fn connection_slots_are_reserved_in_turn_for_agents_operators_and_coordinators() {
         let places = PortConnectionSlots::new(Shares::of(4096));
         let mut all = Vec::new();
         for last in 1..=9 {
@@ -198,11 +198,11 @@ mod tests {
         assert_eq!(all[0].1, NoPlace::Certificate(2048));
         assert_eq!(all[2].1, NoPlace::Full(3520));
         let agents = fill(&places, &peer(AccessRole::Agent, "orders/pg1", 1)).0;
-        let people = fill(&places, &peer(AccessRole::Admin, "ann", 1)).0;
+        let operators = fill(&places, &peer(AccessRole::Admin, "ann", 1)).0;
         let nodes = fill(&places, &peer(AccessRole::Node, "2", 1)).0;
-        assert_eq!([agents.len(), people.len(), nodes.len()], [512, 32, 32]);
+        assert_eq!([agents.len(), operators.len(), nodes.len()], [512, 32, 32]);
         assert!(places.are_all_taken());
-        drop((all, agents, people, nodes));
+        drop((all, agents, operators, nodes));
         assert!(places.taken.lock().by_certificate.is_empty());
         assert_eq!(places.taken.lock().count, 0);
     }

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_hear_of_a_certificate_a_month_before_and_of_a_short_one_when_its_renewal_is_late() {
+    fn expiry_warns_a_month_ahead_or_for_a_short_certificate_when_its_renewal_is_late() {
         for (left, life, soon) in [
             (31 * DAY, 365 * DAY, false),
             (29 * DAY, 365 * DAY, true),

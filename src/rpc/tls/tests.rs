@@ -438,11 +438,11 @@ async fn a_denied_intermediate_authority_denies_the_certificates_below_it() {
 }
 
 #[test]
-fn a_certificate_that_peers_would_refuse_has_a_flaw() {
+fn a_certificate_that_peers_would_refuse_is_reported_as_defective() {
     let pki = Pki::new();
-    let flaws = |files| Tls::load(files).unwrap().defects();
-    let with = |change: fn(&mut CertificateParams)| flaws(below_intermediate(&pki, change).0);
-    assert_eq!((with(|_| {}), flaws(pki.files(AccessRole::Node, "1"))), (vec![], vec![]));
+    let defects = |files| Tls::load(files).unwrap().defects();
+    let with = |change: fn(&mut CertificateParams)| defects(below_intermediate(&pki, change).0);
+    assert_eq!((with(|_| {}), defects(pki.files(AccessRole::Node, "1"))), (vec![], vec![]));
     let expired = with(|it| it.not_after = rcgen::date_time_ymd(2020, 1, 1));
     assert!(expired[0].is_certain && expired[0].text.contains("expired"), "{expired:?}");
     let server =
@@ -451,7 +451,7 @@ fn a_certificate_that_peers_would_refuse_has_a_flaw() {
     let other = Pki::new();
     for (role, is_certain) in [(AccessRole::Node, true), (AccessRole::Client, false)] {
         let foreign =
-            flaws(TlsFiles { ca: pki.dir().join("bundle.crt"), ..other.files(role, "1") });
+            defects(TlsFiles { ca: pki.dir().join("bundle.crt"), ..other.files(role, "1") });
         assert!(
             foreign[0].is_certain == is_certain && foreign[0].text.contains("not signed by any CA")
         );

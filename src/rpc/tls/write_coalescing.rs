@@ -180,7 +180,7 @@ mod tests {
             writes in prop::collection::vec((0_usize..40_000, any::<bool>(), any::<bool>()), 1..12)
         ) {
             let mut gather = CoalescingStream::new(Narrow::default());
-            let mut wanted = Vec::new();
+            let mut expected = Vec::new();
             for (at, (length, vectored, flush)) in writes.into_iter().enumerate() {
                 let data: Vec<u8> = (0..length).map(|byte| (byte + at * 7) as u8).collect();
                 let mut done = 0;
@@ -198,16 +198,16 @@ mod tests {
                     prop_assert!(wrote > 0);
                     done += wrote;
                 }
-                wanted.extend_from_slice(&data);
+                expected.extend_from_slice(&data);
                 if flush {
                     finish(|cx| Pin::new(&mut gather).poll_flush(cx));
-                    prop_assert_eq!(&gather.stream.taken, &wanted);
+                    prop_assert_eq!(&gather.stream.taken, &expected);
                     prop_assert!(gather.buffer.capacity() <= RETAINED_CAPACITY);
                 }
                 prop_assert!(gather.buffer.len() <= MAX_BUFFERED_BYTES);
             }
             finish(|cx| Pin::new(&mut gather).poll_shutdown(cx));
-            prop_assert_eq!(&gather.stream.taken, &wanted);
+            prop_assert_eq!(&gather.stream.taken, &expected);
         }
     }
 

@@ -64,9 +64,9 @@ mod tests {
     fn a_thread_is_used_again_and_a_call_that_hangs_holds_up_no_other() {
         static THREADS: BlockingPool = BlockingPool::new("test");
         let thread_of_a_call = || {
-            let (tell, told) = channel();
+            let (tell, receiver) = channel();
             THREADS.run(move || tell.send(std::thread::current().id()).unwrap()).unwrap();
-            let id = told.recv_timeout(Duration::from_secs(60)).unwrap();
+            let id = receiver.recv_timeout(Duration::from_secs(60)).unwrap();
             while THREADS.idle.lock().is_empty() {
                 std::thread::yield_now();
             }

@@ -54,9 +54,9 @@ mod tests {
 
     #[tokio::test]
     async fn blocking_work_runs_without_a_poll_and_hands_back_its_result_or_its_panic() {
-        let (tell, told) = mpsc::channel();
+        let (tell, receiver) = mpsc::channel();
         drop(spawn_blocking(move || tell.send(())));
-        told.recv_timeout(Duration::from_secs(60)).expect("the work has run");
+        receiver.recv_timeout(Duration::from_secs(60)).expect("the work has run");
         assert_eq!(spawn_blocking(|| "seven").await.ok(), Some("seven"));
         assert!(spawn_blocking(|| panic!("odd")).await.is_err_and(|it| it.is_panic()));
     }

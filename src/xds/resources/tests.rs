@@ -51,7 +51,7 @@ fn address(address: Option<&base::Address>) -> String {
 }
 
 /// One line per group: priority, locality, weight, then its endpoints.
-fn told(assignment: &eds::ClusterLoadAssignment) -> String {
+fn reported(assignment: &eds::ClusterLoadAssignment) -> String {
     let mut lines = Vec::new();
     for group in &assignment.endpoints {
         let place = group.locality.clone().expect("each has one");
@@ -197,7 +197,7 @@ fn an_envoy_checks_writes_hard_and_reads_softly() {
 fn writes_go_to_one_endpoint_at_the_first_priority_or_to_none() {
     let table = routes("s", 173, to("a", 1));
     assert_eq!(
-        told(&assigned(&table, RouteSide::Write, &client())),
+        reported(&assigned(&table, RouteSide::Write, &client())),
         "0 eu/a/ w100: a=10.0.0.1:5432@1.173 w100"
     );
     let closed = [
@@ -215,21 +215,21 @@ fn writes_go_to_one_endpoint_at_the_first_priority_or_to_none() {
 }
 
 #[test]
-fn an_envoy_is_told_who_takes_no_writes_so_that_it_cuts_who_is_still_there() {
+fn envoy_learns_which_instances_take_no_writes_so_that_it_closes_their_connections() {
     let client = envoy(&["s.write"]);
     let mut table = routes("s", 173, to("b", 2));
     let mut lagging = one("a", 1, at("eu", "a"));
     (lagging.weight, lagging.lag_bytes) = (10, 1 << 22);
     table.former = Some(lagging.clone());
     table.all = vec![lagging, one("b", 2, at("eu", "a")), one("c", 3, at("us", "a"))];
-    let wanted = "0 eu/a/ w200: b=10.0.0.2:5432@1.173 w100 unchecked \
+    let expected = "0 eu/a/ w200: b=10.0.0.2:5432@1.173 w100 unchecked \
         closed a=10.0.0.1:5432@1.173 w100 unchecked";
-    assert_eq!(told(&assigned(&table, RouteSide::Write, &client)), wanted);
+    assert_eq!(reported(&assigned(&table, RouteSide::Write, &client)), expected);
     table.write = WriteRoute::Nobody(NoWriteRouteReason::Lapsed);
-    let closed = told(&assigned(&table, RouteSide::Write, &client));
+    let closed = reported(&assigned(&table, RouteSide::Write, &client));
     assert_eq!(closed, "0 eu/a/ w100: closed a=10.0.0.1:5432@1.173 w100 unchecked");
     let plain = XdsClient { kind: ClientKind::Grpc, ..client };
-    assert_eq!(told(&assigned(&table, RouteSide::Write, &plain)), "");
+    assert_eq!(reported(&assigned(&table, RouteSide::Write, &plain)), "");
 }
 
 #[test]
@@ -260,13 +260,13 @@ fn reads_go_near_first_by_weight_and_to_the_primary_last() {
     table.reads =
         vec![lagging, idle, one("b", 4, at("eu", "b")), one("far", 5, at("us", "a")), nowhere];
     let here = XdsClient { locality: at("eu", "a"), ..client() };
-    let wanted = "\
+    let expected = "\
 0 eu/a/ w11: idle=10.0.0.3:5432@1.7 w1 lagging=10.0.0.2:5432@1.7 w10
 1 eu/b/ w100: b=10.0.0.4:5432@1.7 w100
 2 /unknown/ w100: nowhere=10.0.0.6:5432@1.7 w100
 2 us/a/ w100: far=10.0.0.5:5432@1.7 w100
 3 eu/a/ w100: p=10.0.0.1:5432@1.7 w100";
-    assert_eq!(told(&assigned(&table, RouteSide::Read, &here)), wanted);
+    assert_eq!(reported(&assigned(&table, RouteSide::Read, &here)), expected);
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn a_place_that_is_called_unknown_is_the_same_as_none_and_named_once() {
     let mut table = routes("s", 7, WriteRoute::Nobody(NoWriteRouteReason::Lapsed));
     table.reads = vec![one("a", 1, at("", "")), one("b", 2, at("", "unknown"))];
     assert_eq!(
-        told(&assigned(&table, RouteSide::Read, &client())),
+        reported(&assigned(&table, RouteSide::Read, &client())),
         "0 /unknown/ w200: a=10.0.0.1:5432@1.7 w100 b=10.0.0.2:5432@1.7 w100"
     );
 }
@@ -292,18 +292,21 @@ fn who_has_no_address_of_its_own_is_left_out_and_leaves_no_gap() {
     let here = XdsClient { locality: at("eu", "a"), ..client() };
     let assigned = endpoints(&table, RouteSide::Read, &here);
     let why: Vec<_> = assigned.unroutable.iter().map(ToString::to_string).collect();
-    let wanted = [
+    let expected = [
         "named is omitted from the xDS endpoints: \"db-2.internal:5432\" is not an IP address and port",
         "portless is omitted from the xDS endpoints: 10.0.0.9:0 has no port",
         "p is omitted from the xDS endpoints: another instance already has the address 10.0.0.1:5432",
     ];
-    assert_eq!(why, wanted);
+    assert_eq!(why, expected);
     let sent = read(&assigned.resource.expect("it is known").body);
-    assert_eq!(told(&sent), "0 us/a/ w200: six=fd00::2:5432@1.7 w100 twin=10.0.0.1:5432@1.7 w100");
+    assert_eq!(
+        reported(&sent),
+        "0 us/a/ w200: six=fd00::2:5432@1.7 w100 twin=10.0.0.1:5432@1.7 w100"
+    );
 }
 
 #[test]
-fn an_envoy_is_told_where_to_check_and_a_grpc_client_is_not() {
+fn envoy_receives_the_health_check_address_and_a_grpc_client_does_not() {
     let client = envoy(&["s.write"]);
     let cases = [
         ("10.0.0.1:8009", " check=10.0.0.1:8009,8009"),
@@ -312,14 +315,14 @@ fn an_envoy_is_told_where_to_check_and_a_grpc_client_is_not() {
         ("db-1.internal", " unchecked"),
         ("db-1.internal:0", " unchecked"),
     ];
-    for (check, wanted) in cases {
+    for (check, expected) in cases {
         let mut primary = one("a", 1, at("eu", "a"));
         primary.check = check.into();
         let table = routes("s", 7, WriteRoute::To(primary));
-        let line = told(&assigned(&table, RouteSide::Write, &client));
-        assert_eq!(line, format!("0 eu/a/ w100: a=10.0.0.1:5432@1.7 w100{wanted}"));
+        let line = reported(&assigned(&table, RouteSide::Write, &client));
+        assert_eq!(line, format!("0 eu/a/ w100: a=10.0.0.1:5432@1.7 w100{expected}"));
         let plain = XdsClient { kind: ClientKind::Grpc, ..client.clone() };
-        assert!(!told(&assigned(&table, RouteSide::Write, &plain)).contains("check"));
+        assert!(!reported(&assigned(&table, RouteSide::Write, &plain)).contains("check"));
     }
 }
 

@@ -24,7 +24,7 @@ pub fn agent(rig: &Rig, at: usize) -> DatabaseAccess {
 }
 
 /// Waits until all four places say that this condition holds, in these words, or that none does.
-async fn told(rig: &Rig, at: usize, condition: Option<(&str, &str)>) {
+async fn reported(rig: &Rig, at: usize, condition: Option<(&str, &str)>) {
     let verb = |args: &[&str]| String::from_utf8_lossy(&rig.cluster.verb(args).stdout).into_owned();
     let page = async |path| get(&rig.instances()[at].http, path, PATIENCE).await.unwrap();
     until(&format!("the word of {condition:?}"), async || {
@@ -60,14 +60,14 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
 
     // A session locks the table that the agent writes to; clients write on.
     session.batch("BEGIN; LOCK TABLE regent.canary", PATIENCE).await.unwrap();
-    told(&rig, primary, Some(("commits_wait", "lock"))).await;
+    reported(&rig, primary, Some(("commits_wait", "lock"))).await;
     session.batch("ROLLBACK", PATIENCE).await.unwrap();
-    told(&rig, primary, None).await;
+    reported(&rig, primary, None).await;
 
     // The password is changed, on all instances at once.
     let set = |word: &str| format!("ALTER ROLE regent_agent PASSWORD '{word}'");
     session.batch(&set("another"), PATIENCE).await.unwrap();
-    told(&rig, primary, Some(("login_refused", "28P01"))).await;
+    reported(&rig, primary, Some(("login_refused", "28P01"))).await;
     load.progress(500).await;
     // A new start of the agent finds no session; clients come and go all the same.
     end_agent(&rig, primary, ProcessSignal::Terminate).await;
@@ -75,7 +75,7 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
     let page = rig.instances()[primary].http.clone();
     let is_named = async || get(&page, "/primary", PATIENCE).await.is_some_and(|it| it.code == 200);
     until("the new start of the agent", is_named).await;
-    told(&rig, primary, Some(("login_refused", "28P01"))).await;
+    reported(&rig, primary, Some(("login_refused", "28P01"))).await;
     rig.access
         .connect_host(primary, PATIENCE)
         .await
@@ -84,7 +84,7 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
         .await
         .unwrap();
     session.batch(&set(&own.password), PATIENCE).await.unwrap();
-    told(&rig, primary, None).await;
+    reported(&rig, primary, None).await;
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(1), "{gap:?}");
 
@@ -94,11 +94,11 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
     for one in &standbys {
         signal_host(&rig.cluster.lab, one, ProcessSignal::Freeze).unwrap();
     }
-    told(&rig, primary, Some(("commits_wait", "commits wait for standbys (pg"))).await;
+    reported(&rig, primary, Some(("commits_wait", "commits wait for standbys (pg"))).await;
     for one in &standbys {
         signal_host(&rig.cluster.lab, one, ProcessSignal::Thaw).unwrap();
     }
-    told(&rig, primary, None).await;
+    reported(&rig, primary, None).await;
     load.progress(100).await;
     assert_eq!(rig.redundant().await, primary);
     assert_eq!(rig.operations().await.len(), before, "no role change");

@@ -294,7 +294,7 @@ async fn one_way_cuts_and_a_flapping_link_leave_one_primary_and_lose_no_row() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_lease_mode_a_primary_that_is_cut_off_stops_within_its_lease_and_loses_what_was_told() {
+async fn in_lease_mode_an_isolated_primary_stops_within_its_lease_and_loses_what_was_reported() {
     if !can_cut() {
         return;
     }

@@ -41,7 +41,7 @@ async fn the_leader_dies_in_the_same_instant_as_the_primarys_host_and_no_row_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_lease_mode_a_host_that_is_gone_is_succeeded_after_the_lapse_within_the_bound_told() {
+async fn in_lease_mode_a_lost_host_is_replaced_after_lease_expiry_within_the_reported_bound() {
     let mut rig = Rig::up("lease-host", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;

@@ -35,10 +35,10 @@ async fn each_failover_waits_for_approval_and_a_primary_that_returns_withdraws_t
     rig.kill_host(old);
     let asked = question(&rig).await;
     assert_eq!(rig.role().await.fence, None);
-    for wanted in
+    for expected in
         [&asked.candidate, "lost at most no acknowledged commit", "that no commit is lost"]
     {
-        says(&rig, "approvals show orders", wanted);
+        says(&rig, "approvals show orders", expected);
     }
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     verb(&rig, &format!("approve {SERVICE} {} --reason gone", asked.id));

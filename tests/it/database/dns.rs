@@ -112,9 +112,9 @@ struct Asking {
 impl Asking {
     fn begin(port: u16) -> Self {
         let (stop, said) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Said>>::default());
-        let (told, kept) = (stop.clone(), said.clone());
+        let (shared, kept) = (stop.clone(), said.clone());
         let thread = std::thread::spawn(move || {
-            while !told.load(Ordering::Relaxed) {
+            while !shared.load(Ordering::Relaxed) {
                 let newest = asked(port);
                 let mut said = kept.lock().unwrap();
                 said.extend(newest);

@@ -25,10 +25,10 @@ fn observer(cluster: &Cluster, line: &str) -> Output {
     person(cluster, AccessRole::Observer, "eve", line).output().unwrap()
 }
 
-/// Waits for an observer's screen with all of `wanted` and none of `gone`, and returns its exit code.
-async fn shows(cluster: &Cluster, wanted: &[&str], gone: &[&str]) -> Option<i32> {
+/// Waits for an observer's screen with all of `expected` and none of `gone`, and returns its exit code.
+async fn shows(cluster: &Cluster, expected: &[&str], gone: &[&str]) -> Option<i32> {
     let (mut last, mut code) = (String::new(), None);
-    within(LONG, &format!("{wanted:?} without {gone:?}"), async || {
+    within(LONG, &format!("{expected:?} without {gone:?}"), async || {
         tokio::time::sleep(Duration::from_millis(300)).await;
         // The disk and the kernel of this machine are not the test's to choose.
         let out = observer(
@@ -42,7 +42,7 @@ async fn shows(cluster: &Cluster, wanted: &[&str], gone: &[&str]) -> Option<i32>
         let is_one_word = |line: &str| !line.trim().contains(' ');
         assert!(last.lines().all(|line| line.len() <= 100 || is_one_word(line)));
         let text = Vec::from_iter(last.split_whitespace()).join(" ");
-        wanted.iter().all(|it| text.contains(it)) && !gone.iter().any(|it| text.contains(it))
+        expected.iter().all(|it| text.contains(it)) && !gone.iter().any(|it| text.contains(it))
     })
     .await;
     code
@@ -83,7 +83,7 @@ async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
     site.sql(primary, "SELECT pg_switch_wal()").await;
     expire_soon(cluster, "agent", "orders/pg3");
     well(&admin(cluster, "slo set-targets 1 --rto 10ms --max-drill-age 30d"));
-    let wanted = [
+    let expected = [
         "[commit_latency_unusual]",
         "[lag_unusual]",
         "[archive_fails]",
@@ -91,7 +91,7 @@ async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
         "[policy_cannot_hold]",
         "WARNING [drill_old]",
     ];
-    shows(cluster, &wanted, &[]).await;
+    shows(cluster, &expected, &[]).await;
 
     site.rig.kill_host(standby);
     shows(cluster, &["[single_point_instance]", "[instance_unchecked]"], &[]).await;
@@ -104,8 +104,8 @@ async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
     cluster.kill(leader % 3 + 1).await;
     shows(cluster, &["[node_down]", "[no_spare_node]"], &[]).await;
     cluster.kill(leader).await;
-    let wanted = ["INCOMPLETE", "[no_leader]", "[paused]", "[services_unchecked]"];
-    assert_eq!(shows(cluster, &wanted, &[]).await, Some(3));
+    let expected = ["INCOMPLETE", "[no_leader]", "[paused]", "[services_unchecked]"];
+    assert_eq!(shows(cluster, &expected, &[]).await, Some(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -74,11 +74,11 @@ pub fn verb(rig: &Rig, line: &str) -> Value {
 }
 
 #[track_caller]
-pub fn says(rig: &Rig, line: &str, wanted: &str) {
+pub fn says(rig: &Rig, line: &str, expected: &str) {
     let out = rig.cluster.verb(&line.split(' ').collect::<Vec<_>>());
     let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     println!("$ regent {line}\n{said}");
-    assert!(crate::cluster::has_words(&said, wanted), "{wanted:?} is missing");
+    assert!(crate::cluster::has_words(&said, expected), "{expected:?} is missing");
 }
 
 fn metrics(rig: &Rig) -> String {

@@ -13,7 +13,7 @@ use regent_lab::writer::DatabaseAccess;
 
 use super::load::Load;
 use super::rig::{Rig, turn};
-use super::timeouts::{pace, patience, profile, ttl};
+use super::timeouts::{client_timing, patience, profile, ttl};
 use crate::cluster::{REGENT, Scratch, until};
 
 /// Where `scripts/install/setup` puts it.
@@ -104,13 +104,14 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     let first = rig.redundant().await;
     let envoy = Envoy::start(&rig);
     rig.access = envoy.access(&rig);
-    let ready = rig.access.writable_within(pace(), 0, patience(Duration::from_secs(20))).await;
+    let ready =
+        rig.access.writable_within(client_timing(), 0, patience(Duration::from_secs(20))).await;
     assert_eq!(ready.unwrap().1, first);
     let load = Load::start(&rig).await;
     until("it acknowledges the epoch", async || router(&rig).is_some()).await;
     until("reads reach a standby", async || envoy.reads_of_a_standby(&rig)).await;
 
-    let (idle, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
+    let (idle, at) = rig.access.connect_writable(client_timing(), 0).await.unwrap();
     assert_eq!(at, first);
     let second = (first + 1) % 3;
     let name = rig.name(second).to_string();
@@ -127,7 +128,7 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     until("reads reach a standby", async || envoy.reads_of_a_standby(&rig)).await;
 
     // A frozen host ends no session, and its agent says nothing: Envoy must end the sessions.
-    let (idle, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
+    let (idle, at) = rig.access.connect_writable(client_timing(), 0).await.unwrap();
     assert_eq!(at, second);
     let fault = Instant::now();
     regent_lab::databases::signal_host(
@@ -146,7 +147,7 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     }
     tokio::time::sleep(ttl() + Duration::from_secs(2)).await;
     load.progress(100).await;
-    let (_, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
+    let (_, at) = rig.access.connect_writable(client_timing(), 0).await.unwrap();
     assert_eq!(at, third);
     assert!(envoy.reads_of_a_standby(&rig));
     assert_eq!(rig.heal().await, third);
@@ -167,7 +168,8 @@ async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() 
     let port = databases.haproxy.unwrap().read.port;
     let reads = || envoy.reads_of_a_standby(&rig) && is_of_a_standby(&rig, port);
     for access in [&rig.access, &through_haproxy] {
-        let ready = access.writable_within(pace(), 0, patience(Duration::from_secs(20))).await;
+        let ready =
+            access.writable_within(client_timing(), 0, patience(Duration::from_secs(20))).await;
         assert_eq!(ready.unwrap().1, first);
     }
     until("reads reach a standby", async || reads()).await;
@@ -183,7 +185,10 @@ async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() 
     let (since, mut read) = (Instant::now(), Instant::now());
     while since.elapsed() < Duration::from_secs(6) {
         for access in [&rig.access, &through_haproxy] {
-            assert!(access.connect_writable(pace(), 0).await.is_err(), "somebody takes writes");
+            assert!(
+                access.connect_writable(client_timing(), 0).await.is_err(),
+                "somebody takes writes"
+            );
         }
         // A check may come late on a busy machine: that is over with the next one.
         if reads() {
@@ -213,7 +218,8 @@ async fn the_envoy_of_a_lab_outlives_the_verb_that_made_it() {
     lab(&[&up[..], &["--envoy", program().to_str().unwrap()]].concat());
     let made = regent_lab::Lab::open(&dir).unwrap();
     let access = made.databases.unwrap().through_envoy().unwrap();
-    let reached = access.writable_within(pace(), 0, patience(Duration::from_secs(10))).await;
+    let reached =
+        access.writable_within(client_timing(), 0, patience(Duration::from_secs(10))).await;
     lab(&["down"]);
     assert!(reached.is_ok(), "{:?}", reached.err());
 }

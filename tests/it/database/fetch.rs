@@ -18,8 +18,8 @@ async fn the_next_primary_fetches_what_only_an_instance_that_is_never_promoted_h
     }
     let mut rig = Rig::up_on_network("fetch", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
-    let (keeper, next) = ((old + 1) % 3, (old + 2) % 3);
-    let never = rig.name(keeper);
+    let (wal_source, next) = ((old + 1) % 3, (old + 2) % 3);
+    let never = rig.name(wal_source);
     rig.declare_all(|spec| {
         spec.instances.iter_mut().find(|one| one.name == never).unwrap().priority = 0;
     })
@@ -33,7 +33,7 @@ async fn the_next_primary_fetches_what_only_an_instance_that_is_never_promoted_h
     load.progress(200).await;
     until("a set without the one that is cut off", async || {
         let set = rig.role().await.set.unwrap_or_default();
-        set.members == [rig.name(keeper).to_string()]
+        set.members == [rig.name(wal_source).to_string()]
     })
     .await;
     load.progress(100).await;

@@ -10,7 +10,7 @@ use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::{Rig, bound};
-use super::timeouts::{pace, patience};
+use super::timeouts::{client_timing, patience};
 use crate::cluster::until;
 
 /// A server started by hand with `pg_ctl`, as the owner of the directory; killed when dropped.
@@ -85,7 +85,7 @@ async fn started_by_hand(what: &str, mode: ReplicationMode) {
         until("PostgreSQL to try", async || by_hand.has_tried()).await;
         let taken = rig
             .access
-            .writable_within(pace(), new, patience(Duration::from_secs(1)))
+            .writable_within(client_timing(), new, patience(Duration::from_secs(1)))
             .await
             .expect("the primary takes writes");
         assert_eq!(taken.1, new);
@@ -93,8 +93,10 @@ async fn started_by_hand(what: &str, mode: ReplicationMode) {
         let deadline = Instant::now() + Duration::from_secs(3);
         while Instant::now() < deadline && !rig.postgres(old).is_empty() {
             let insert = format!("INSERT INTO {} (id) VALUES (-1)", load.table.name());
-            if let Ok(session) = rig.access.writable_host(old, pace().connect_timeout).await {
-                let said = session.batch(&insert, pace().statement_timeout).await;
+            if let Ok(session) =
+                rig.access.writable_host(old, client_timing().connect_timeout).await
+            {
+                let said = session.batch(&insert, client_timing().statement_timeout).await;
                 assert!(said.is_err() || session.warnings() > 0, "{options:?}: it took a row");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

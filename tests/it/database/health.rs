@@ -132,9 +132,12 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
         std::fs::write(&passfile, passwords.replace(role, &format!("{role}old"))).unwrap();
         says(&format!("{} reports peer_refuses", rig.name(unfit))).await;
         says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
-        let played =
+        let simulated =
             rig.cluster.json(&["simulate", SERVICE, "--host-down", rig.name(primary).as_str()]);
-        assert!(played.to_string().contains("cannot log in to the other instances"), "{played}");
+        assert!(
+            simulated.to_string().contains("cannot log in to the other instances"),
+            "{simulated}"
+        );
         std::fs::write(&passfile, &passwords).unwrap();
         says("takes over and loses nothing. The standbys").await;
     }
@@ -143,7 +146,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
     (0..3).for_each(|at| std::fs::write(list(at), "alice\n").unwrap());
     let rules = r#"[postgresql]
         access = ["host all @admins all reject", "host all all all md5"]"#;
-    super::upkeep::well(&super::upkeep::apply(&rig, rules, &[]).await);
+    super::routine_maintenance::well(&super::routine_maintenance::apply(&rig, rules, &[]).await);
     std::fs::remove_file(list(unfit)).unwrap();
     says("admins, which an access rule refers to").await;
     says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;

@@ -6,7 +6,7 @@ use regent_lab::writer::ledger::WriteAttempt;
 use regent_lab::writer::{Ledger, Table, TableVerdict, WriteOutcome, Writer, verify};
 
 use super::rig::Rig;
-use super::timeouts::pace;
+use super::timeouts::client_timing;
 use crate::cluster::{PATIENCE, until};
 
 /// Two hosts that acknowledge rows in turn so close to each other are two primaries.
@@ -25,7 +25,7 @@ impl Load {
     pub async fn start(rig: &Rig) -> Self {
         let table = Table::unique("it");
         table.create(&rig.access, PATIENCE).await.unwrap();
-        let writer = Writer::start(rig.access.clone(), table.clone(), pace());
+        let writer = Writer::start(rig.access.clone(), table.clone(), client_timing());
         let load = Self { writer, table };
         load.progress(WARM).await;
         load

@@ -75,7 +75,7 @@ async fn alertmanager_passes_a_failover_on_also_after_its_restart_and_then_the_r
             .spawn()
             .expect("`make setup` installs Alertmanager")
     };
-    let told = |status: &str| {
+    let reported = |status: &str| {
         let all = inbox.events("").into_iter();
         all.filter(|it| {
             it["status"] == status && it["commonLabels"]["alertname"] == "regent_failover"
@@ -86,13 +86,13 @@ async fn alertmanager_passes_a_failover_on_also_after_its_restart_and_then_the_r
     let receiver = format!("{{ name = 'am', kind = 'alertmanager', url = 'http://{address}' }}");
     rig.cluster.configure(&format!("notify.receivers = [{receiver}]")).await;
     rig.kill_host(rig.redundant().await);
-    until("the alert", async || told("firing") == 1).await;
+    until("the alert", async || reported("firing") == 1).await;
 
     server.kill().await.unwrap();
     let (before, _server) = (inbox.attempts().len(), start());
     within(Duration::from_secs(60), "the repeated alert", async || inbox.attempts().len() > before)
         .await;
-    assert_eq!(told("resolved"), 0);
+    assert_eq!(reported("resolved"), 0);
     rig.heal().await;
-    within(Duration::from_secs(90), "the resolution", async || told("resolved") == 1).await;
+    within(Duration::from_secs(90), "the resolution", async || reported("resolved") == 1).await;
 }

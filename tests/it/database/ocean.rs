@@ -23,7 +23,7 @@ const AT_MOST: Duration = Duration::from_secs(10);
 /// From the loss of a region to the question, with an election of the nodes in between.
 const ASKED_WITHIN: Duration = Duration::from_secs(15);
 /// The leader stays outside `leader_regions` for this long.
-const CALM: Duration = Duration::from_secs(30);
+const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 fn nodes_in(rig: &Rig, region: &str) -> Vec<u64> {
     let there = rig.cluster.lab.nodes.iter().filter(|node| node.region == region);
@@ -112,12 +112,12 @@ async fn the_leader_returns_to_its_preferred_region(rig: &mut Rig) {
     let began = Instant::now();
     rig.cluster.configure("leader_regions = [\"eu\"]").await;
     lead_from(rig, "us").await;
-    let (preferred, deadline) = (nodes_in(rig, "eu"), Instant::now() + CALM + PATIENCE);
+    let (preferred, deadline) = (nodes_in(rig, "eu"), Instant::now() + QUIET_PERIOD + PATIENCE);
     while !preferred.contains(&rig.cluster.leader().await) {
         assert!(Instant::now() < deadline, "the leader stays outside eu");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    assert!(began.elapsed() >= CALM, "it handed over after {:?}", began.elapsed());
+    assert!(began.elapsed() >= QUIET_PERIOD, "it handed over after {:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,15 +13,15 @@ async fn psql_runs_the_script_of_a_check_and_the_tables_are_ready_then() {
     let (primary, access) = (&rig.instances()[rig.redundant().await], &rig.access);
     let dsn =
         format!("postgresql://{}@{}:{}/{}", access.user, primary.host, primary.port, access.dbname);
-    let run = |program: &str, words: &[&str], code: i32, wanted: &str| {
+    let run = |program: &str, words: &[&str], code: i32, expected: &str| {
         let out =
             Command::new(program).args(words).env("PGPASSWORD", &access.password).output().unwrap();
         let said = String::from_utf8([&out.stdout[..], &out.stderr].concat()).unwrap();
-        assert!(out.status.code() == Some(code) && said.contains(wanted), "{words:?}: {said}");
+        assert!(out.status.code() == Some(code) && said.contains(expected), "{words:?}: {said}");
         out.stdout
     };
-    let check = |words: &[&str], code, wanted| {
-        run(REGENT, &[&["partitions", "check", &dsn], words].concat(), code, wanted)
+    let check = |words: &[&str], code, expected| {
+        run(REGENT, &[&["partitions", "check", &dsn], words].concat(), code, expected)
     };
     let schema = "CREATE TABLE users (id bigserial PRIMARY KEY, email text UNIQUE);
       CREATE TABLE cache (n int)";

@@ -11,7 +11,7 @@ use regent_lab::databases::SERVICE;
 use super::blocked::agent;
 use super::load::Load;
 use super::rig::Rig;
-use super::upkeep::{apply, said, until_all_await_restart, well};
+use super::routine_maintenance::{apply, said, until_all_await_restart, well};
 use crate::cluster::{PATIENCE, until};
 
 fn can_stop(rig: &Rig, at: usize, more: &[&str]) -> Output {
@@ -66,8 +66,11 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     assert_eq!(rig.postmaster(last).await, postmaster);
 
     // The override replaces the restart that waits.
-    let told = restart(&rig, &[&name, "--force"]);
-    assert!(told.contains("writes may stop") && told.contains("this replaces restart"), "{told}");
+    let reported = restart(&rig, &[&name, "--force"]);
+    assert!(
+        reported.contains("writes may stop") && reported.contains("this replaces restart"),
+        "{reported}"
+    );
     let forced = rig.postmaster(last).await;
     assert_ne!(forced, postmaster);
     assert!(well(&rig.cluster.verb(&["audit", "list"])).contains("has overridden the check"));

@@ -183,8 +183,8 @@ impl Seen {
     }
 
     async fn progress(&self, rows: u64) {
-        let wanted = self.rows.load(Ordering::Relaxed) + rows;
-        until("rows are written", async || self.rows.load(Ordering::Relaxed) >= wanted).await;
+        let expected = self.rows.load(Ordering::Relaxed) + rows;
+        until("rows are written", async || self.rows.load(Ordering::Relaxed) >= expected).await;
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::load::Load;
 use super::rig::Rig;
-use super::timeouts::{pace, patience};
+use super::timeouts::{client_timing, patience};
 use crate::cluster::until;
 
 /// Fresh connections to the write port, one after the other: which instances they reached.
@@ -27,12 +27,12 @@ struct Visitor {
 impl Visitor {
     fn start(access: DatabaseAccess) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&stop);
+        let shared = Arc::clone(&stop);
         let any = Arc::new(AtomicBool::new(false));
         let reached_any = Arc::clone(&any);
         let task = tokio::spawn(async move {
             let mut reached = Vec::new();
-            while !told.load(Ordering::Relaxed) {
+            while !shared.load(Ordering::Relaxed) {
                 if let Ok((_, at)) = access.connect_writable(ClientTiming::PROBE, 0).await {
                     reached.push(at);
                     reached_any.store(true, Ordering::Relaxed);
@@ -67,7 +67,7 @@ async fn a_haproxy_that_died_is_shown_dead_and_is_healed_with_the_lab() {
     assert_ne!(healed.haproxy.as_ref().unwrap().process, Some(process));
     let access = healed.through_haproxy().unwrap();
     let (_, at) =
-        access.writable_within(pace(), 0, patience(Duration::from_secs(5))).await.unwrap();
+        access.writable_within(client_timing(), 0, patience(Duration::from_secs(5))).await.unwrap();
     assert_eq!(at, primary);
 }
 
@@ -87,7 +87,7 @@ mod basic {
         until("the visitor's first session", async || reached.load(Ordering::Relaxed)).await;
 
         // A frozen host ends no session by itself: that is HAProxy's part.
-        let (idle, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
+        let (idle, at) = rig.access.connect_writable(client_timing(), 0).await.unwrap();
         assert_eq!(at, first);
         let fault = Instant::now();
         assert!(

@@ -48,7 +48,7 @@ impl Pulse {
         let longest = Arc::new(Mutex::new([none; 2]));
         let over = Arc::new(AtomicBool::new(false));
         let (kept, ends, path) = (longest.clone(), over.clone(), dir.join("pulse"));
-        let beat = move || -> std::io::Result<()> {
+        let heartbeat = move || -> std::io::Result<()> {
             let mut file = File::create(path)?;
             while !ends.load(Ordering::Relaxed) {
                 let begun = Instant::now();
@@ -62,7 +62,7 @@ impl Pulse {
             Ok(())
         };
         let thread = std::thread::spawn(move || {
-            if let Err(error) = beat() {
+            if let Err(error) = heartbeat() {
                 eprintln!("no pulse: {error}");
             }
         });
@@ -70,7 +70,7 @@ impl Pulse {
     }
 
     /// What it found so far, for people.
-    pub fn told(&self) -> String {
+    pub fn reported(&self) -> String {
         let [slept, synced] = *self.longest.lock().unwrap();
         let of = |one: Longest| format!("{:?}, begun {:?} ago", one.took, one.begun.elapsed());
         let stolen = Duration::from_millis(10 * stolen().saturating_sub(self.stolen));

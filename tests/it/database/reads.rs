@@ -46,17 +46,17 @@ impl Intruder {
     fn start(session: Session, table: &str) -> Self {
         let (taken, refused) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let ended = Arc::new(AtomicBool::new(false));
-        let told = (Arc::clone(&taken), Arc::clone(&refused), Arc::clone(&ended));
+        let shared = (Arc::clone(&taken), Arc::clone(&refused), Arc::clone(&ended));
         let insert = format!("INSERT INTO {table} (id) VALUES (-1)");
         let task = tokio::spawn(async move {
             while !session.client().is_closed() {
                 match session.client().batch_execute(&insert).await {
-                    Ok(()) => told.0.fetch_add(1, Ordering::Relaxed),
-                    Err(_) => told.1.fetch_add(1, Ordering::Relaxed),
+                    Ok(()) => shared.0.fetch_add(1, Ordering::Relaxed),
+                    Err(_) => shared.1.fetch_add(1, Ordering::Relaxed),
                 };
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            told.2.store(true, Ordering::Relaxed);
+            shared.2.store(true, Ordering::Relaxed);
         });
         Self { taken, refused, ended, task }
     }

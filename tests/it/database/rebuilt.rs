@@ -108,8 +108,9 @@ async fn a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it
     set_mode(0o755);
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     until("the reason", async || {
-        let told = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
-        told.contains("refusing to replace the data directory") && told.contains("has mode 755")
+        let reported = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
+        reported.contains("refusing to replace the data directory")
+            && reported.contains("has mode 755")
     })
     .await;
     set_mode(0o700);

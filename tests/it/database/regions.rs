@@ -71,7 +71,7 @@ async fn a_region_fails_over_by_itself_is_evacuated_and_taken_home() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_is_gone_is_left_when_people_say_so_and_comes_back_as_standbys() {
+async fn a_lost_region_is_left_after_approval_and_its_instances_return_as_standbys() {
     if !can_cut() {
         return;
     }

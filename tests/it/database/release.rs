@@ -10,7 +10,7 @@ use regent_lab::process::ProcessSignal;
 use super::adopt::Plain;
 use super::load::Load;
 use super::rig::Rig;
-use super::upkeep::{apply, until_all_await_restart, well};
+use super::routine_maintenance::{apply, until_all_await_restart, well};
 use crate::cluster::{PATIENCE, REGENT, until};
 
 /// `regent agent release` of one instance: what it said, and whether it did it.

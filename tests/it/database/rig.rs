@@ -71,7 +71,7 @@ pub struct Rig {
 /// What a lab consists of. Each constructor of [`Rig`] changes a few fields of [`Blueprint::usual`].
 struct Blueprint {
     plan: LabPlan,
-    wanted: DatabaseOptions,
+    desired: DatabaseOptions,
     /// The programs of another PostgreSQL than the default one.
     programs: Option<PathBuf>,
 }
@@ -85,7 +85,7 @@ impl Blueprint {
             profile: timeouts::profile(),
             ..LabPlan::default()
         };
-        let wanted = DatabaseOptions {
+        let desired = DatabaseOptions {
             engine: Default::default(),
             instances: 3.into(),
             mode,
@@ -96,17 +96,17 @@ impl Blueprint {
             sites: false,
             cutovers: Default::default(),
         };
-        Self { plan, wanted, programs: None }
+        Self { plan, desired, programs: None }
     }
 
     /// Starts the nodes and declares the services. No instance has data or an agent yet.
     async fn lay_out(self, what: &str) -> (Rig, Prerequisites) {
         let (turn, scratch) = (turn().await, Scratch::new(what));
-        let mut ground = Prerequisites::detect(&self.wanted).unwrap();
+        let mut ground = Prerequisites::detect(&self.desired).unwrap();
         ground.bin_dir = self.programs.unwrap_or(ground.bin_dir);
         let plan = LabPlan { dir: scratch.path().join("lab"), ..self.plan };
         let (mut lab, _) = regent_lab::up(&plan).await.unwrap();
-        if let Err(error) = prepare_instances(&mut lab, &self.wanted, &ground, &|_| {}).await {
+        if let Err(error) = prepare_instances(&mut lab, &self.desired, &ground, &|_| {}).await {
             let _ = regent_lab::down(&lab.dir).await;
             panic!("lay out: {error}");
         }
@@ -160,7 +160,7 @@ impl Rig {
     /// As [`Rig::up`], with HAProxy in front.
     pub async fn up_behind_haproxy(what: &str, mode: ReplicationMode) -> Self {
         let mut lab = Blueprint::usual(mode);
-        lab.wanted.haproxy = HaproxyMode::Require;
+        lab.desired.haproxy = HaproxyMode::Require;
         lab.up(what).await
     }
 
@@ -179,8 +179,8 @@ impl Rig {
         let delays = vec![Delay { between, one_way: Duration::from_millis(40) }];
         lab.plan =
             LabPlan { nodes, regions, delays, profile: Profile::Wan, network: true, ..lab.plan };
-        lab.wanted.instances = layout.instances.parse().unwrap();
-        lab.wanted.ttl = ttl().max(LEAST_TTL_OVER_REGIONS);
+        lab.desired.instances = layout.instances.parse().unwrap();
+        lab.desired.ttl = ttl().max(LEAST_TTL_OVER_REGIONS);
         lab.up(what).await
     }
 
@@ -188,12 +188,12 @@ impl Rig {
     pub async fn up_with_sites(what: &str, programs: &str, sites: Sites) -> Self {
         let mut lab = Blueprint::usual(ReplicationMode::Quorum);
         lab.programs = Some(programs.into());
-        lab.wanted.instances = "eu:3,us:3".parse().unwrap();
-        lab.wanted.sites = true;
+        lab.desired.instances = "eu:3,us:3".parse().unwrap();
+        lab.desired.sites = true;
         match sites {
             Sites::OnLoopback => {}
             Sites::OnNetwork => lab.plan.network = true,
-            Sites::WithLongLease => lab.wanted.ttl = Duration::from_secs(20),
+            Sites::WithLongLease => lab.desired.ttl = Duration::from_secs(20),
         }
         lab.up(what).await
     }
@@ -372,8 +372,8 @@ impl Rig {
         assert!(!timeouts::is_relaxed(), "list this lab as timed in .config/nextest.toml");
         let rest_ms = |it: v1::InstanceView| Some(it.fact?.observation?.rest_ms);
         until("the agents to rest", async || {
-            let Ok(told) = self.operator.explain(&Self::service()).await else { return false };
-            told.instances.into_iter().map(rest_ms).all(|ms| ms > Some(0))
+            let Ok(reported) = self.operator.explain(&Self::service()).await else { return false };
+            reported.instances.into_iter().map(rest_ms).all(|ms| ms > Some(0))
         })
         .await;
     }
@@ -409,7 +409,7 @@ impl Rig {
 
     /// What made the test fail, as far as the lab knows.
     fn tell(&self) {
-        eprintln!("--- the machine ---\n{}", self.pulse.told());
+        eprintln!("--- the machine ---\n{}", self.pulse.reported());
         for instance in self.instances() {
             let text = std::fs::read_to_string(instance.log()).unwrap_or_default();
             let lines: Vec<_> = text.lines().collect();

@@ -27,8 +27,8 @@ struct Received(Arc<Mutex<Vec<v1::Routes>>>);
 impl Received {
     /// Follows the routes at node `id`, and acknowledges all of it.
     fn follow(rig: &Rig, id: u64) -> (Self, JoinHandle<()>) {
-        let told = Self::default();
-        let kept = told.clone();
+        let reported = Self::default();
+        let kept = reported.clone();
         let endpoint = rig.cluster.lab.node(id).unwrap().grpc.clone();
         let client = rig.cluster.client_of("router", &[endpoint]);
         let task = tokio::spawn(async move {
@@ -49,21 +49,21 @@ impl Received {
                 kept.0.lock().unwrap().push(routes);
             }
         });
-        (told, task)
+        (reported, task)
     }
 
     /// The instances that take reads now, the nearest first.
     fn readers(&self) -> Vec<String> {
-        let told = self.0.lock().unwrap();
-        let reads = told.iter().last().map(|it| it.reads.as_slice()).unwrap_or_default();
+        let reported = self.0.lock().unwrap();
+        let reads = reported.iter().last().map(|it| it.reads.as_slice()).unwrap_or_default();
         reads.iter().flat_map(|tier| &tier.endpoints).map(|one| one.instance.clone()).collect()
     }
 
     /// The instances that took writes, in their order, each stretch once.
     fn writes(&self) -> Vec<Option<String>> {
-        let told = self.0.lock().unwrap();
+        let reported = self.0.lock().unwrap();
         let mut writes: Vec<_> =
-            told.iter().map(|it| it.write.as_ref().map(|one| one.instance.clone())).collect();
+            reported.iter().map(|it| it.write.as_ref().map(|one| one.instance.clone())).collect();
         writes.dedup();
         writes
     }
@@ -82,10 +82,10 @@ async fn at_every_node_the_old_primary_leaves_the_routes_before_the_new_one_is_i
     let load = Load::start(&rig).await;
     let followed: Vec<_> = (1..=3).map(|id| Received::follow(&rig, id)).collect();
     let first = rig.name(old).to_string();
-    for (told, _) in &followed {
-        let named = || told.writes().last() == Some(&Some(first.clone()));
+    for (reported, _) in &followed {
+        let named = || reported.writes().last() == Some(&Some(first.clone()));
         until("the primary is named", async || named()).await;
-        until("both standbys take reads", async || told.readers().len() == 3).await;
+        until("both standbys take reads", async || reported.readers().len() == 3).await;
     }
     let new = (old + 1) % 3;
     let second = rig.name(new).to_string();
@@ -98,15 +98,15 @@ async fn at_every_node_the_old_primary_leaves_the_routes_before_the_new_one_is_i
     assert_ne!(load.resumed(fault, Some(new)).await.host, new);
     let last = rig.role().await.holder;
     let all = [Some(first), None, Some(second.clone()), None, Some(last.clone())];
-    for (told, _) in &followed {
-        until("the last primary is named", async || told.writes() == all).await;
-        let told = told.0.lock().unwrap();
+    for (reported, _) in &followed {
+        until("the last primary is named", async || reported.writes() == all).await;
+        let reported = reported.0.lock().unwrap();
         let epochs: Vec<_> =
-            told.iter().map(|it| it.epoch.map(|e| (e.incarnation, e.revision))).collect();
+            reported.iter().map(|it| it.epoch.map(|e| (e.incarnation, e.revision))).collect();
         assert!(epochs.is_sorted(), "{epochs:?}");
-        assert!(told.iter().map(|it| it.revision).is_sorted());
+        assert!(reported.iter().map(|it| it.revision).is_sorted());
         // The client is in zone b: its standby comes first, the primary last.
-        for routes in told.iter() {
+        for routes in reported.iter() {
             let primary = routes.write.as_ref().map(|one| &one.instance);
             let reads: Vec<_> = routes.reads.iter().flat_map(|tier| &tier.endpoints).collect();
             let but_last = reads.iter().take(reads.len().saturating_sub(1));
@@ -192,7 +192,7 @@ async fn exported_configurations_of_haproxy_follow_a_switchover_and_cut_old_sess
         primary = rig.redundant().await;
         assert_eq!(primary, next);
     }
-    told_at_once(&rig, primary).await;
+    notified_at_once(&rig, primary).await;
     among_strangers(&rig).await;
     for (more, is_standby) in [(&[][..], "f"), (&["--reads"][..], "t")] {
         let mut args = vec!["routes", "export", SERVICE, "--format", "libpq"];
@@ -211,7 +211,7 @@ async fn exported_configurations_of_haproxy_follow_a_switchover_and_cut_old_sess
 }
 
 /// What a balancer is told at the port of an agent's health checks.
-async fn told(at: &str, asks: &str) -> String {
+async fn reported(at: &str, asks: &str) -> String {
     let mut stream = TcpStream::connect(at).await.unwrap();
     stream.write_all(asks.as_bytes()).await.unwrap();
     let mut answer = String::new();
@@ -228,15 +228,15 @@ async fn among_strangers(rig: &Rig) {
     let _strangers = besiege(&primary.http);
     let http = "GET /primary HTTP/1.1\r\nhost: agent\r\nconnection: close\r\n\r\n";
     for _ in 0..20 {
-        assert!(told(&primary.http, http).await.starts_with("HTTP/1.1 200"));
-        assert!(told(&primary.http, "write\n").await.starts_with("up"));
+        assert!(reported(&primary.http, http).await.starts_with("HTTP/1.1 200"));
+        assert!(reported(&primary.http, "write\n").await.starts_with("up"));
     }
     let used = agent.usage().expect("it lives").rss_kib.saturating_sub(before);
     assert!(used < 64 * 1024, "{used} KiB more");
 }
 
 /// HAProxy that would look once in ten seconds is told in far less.
-async fn told_at_once(rig: &Rig, primary: usize) {
+async fn notified_at_once(rig: &Rig, primary: usize) {
     let socket = rig.cluster.scratch.path().join("haproxy.sock");
     let socket = socket.to_str().unwrap();
     let haproxy = Exported::start(rig, &["--check-interval-ms", "10000", "--socket", socket]);

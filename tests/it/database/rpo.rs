@@ -25,8 +25,8 @@ async fn declare(rig: &Rig, on_rpo: OnRpo) {
     rig.declare(|it| (it.placement.rpo_ms, it.placement.on_rpo) = (rpo_ms, on_rpo)).await;
 }
 
-async fn is_promised(rig: &Rig, is_wanted: bool) {
-    renewal(rig, "a renewal under the policy", |it| it.rpo.is_some() == is_wanted).await;
+async fn is_promised(rig: &Rig, is_expected: bool) {
+    renewal(rig, "a renewal under the policy", |it| it.rpo.is_some() == is_expected).await;
 }
 
 async fn commits_wait(rig: &Rig) {

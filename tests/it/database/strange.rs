@@ -90,7 +90,7 @@ async fn untouched(mut rig: Rig, load: Load, primary: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_configuration_names_what_is_wrong_and_who_is_nobody_is_told_so() {
+async fn an_agent_reports_an_invalid_configuration_and_an_unknown_identity() {
     let (mut rig, load, primary, standby) = without_a_standby("strange-agent").await;
     let me = rig.instances()[standby].id.clone();
     let other = rig.instances()[(standby + 1) % 3].id.clone();
@@ -173,8 +173,8 @@ async fn data_of_another_cluster_neither_leads_nor_is_followed() {
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     let number = |text: &str| text.rsplit(' ').next().unwrap().to_owned();
-    let told = format!("has the system identifier {}", number(&foreign));
-    until("the agent to be told", async || rig.log(standby).contains(&told)).await;
+    let reported = format!("has the system identifier {}", number(&foreign));
+    until("the agent to be told", async || rig.log(standby).contains(&reported)).await;
     let ours = number(&system(&rig, &kept));
     assert!(rig.log(standby).contains(&format!("the service's is {ours}")));
     // The directory is never started while the application writes on.
@@ -184,7 +184,7 @@ async fn data_of_another_cluster_neither_leads_nor_is_followed() {
         assert!(rig.postgres(standby).is_empty(), "it was started");
         load.progress(20).await;
     }
-    assert_eq!(rig.log(standby).matches(&told).count(), 1, "it is said once, not at each try");
+    assert_eq!(rig.log(standby).matches(&reported).count(), 1, "it is said once, not at each try");
     assert_eq!(system(&rig, &data), foreign, "what a person put there is not wiped");
 
     rig.kill_host(standby);
@@ -195,7 +195,7 @@ async fn data_of_another_cluster_neither_leads_nor_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_agent_that_claims_the_primary_is_told_so_and_the_first_one_goes_on() {
+async fn a_second_agent_that_claims_the_primary_is_refused_and_the_first_continues() {
     let rig = Rig::up("strange-twin", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
@@ -224,9 +224,9 @@ async fn a_directive_below_the_highest_seen_is_refused_and_a_higher_one_obeyed()
     // As if the next directive had come, and the coordinators had forgotten it.
     let mut notes =
         regent_agent::AgentStateFile::open(&rig.instances()[standby].state_dir()).unwrap();
-    let told =
+    let reported =
         |book: &mut AgentState| book.directive.as_mut().expect("it was told").revision.0 += 5;
-    notes.change(told).unwrap();
+    notes.change(reported).unwrap();
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     let said = "refused an outdated order from the coordinators, because";

@@ -19,7 +19,7 @@ fn explained(rig: &Rig) -> String {
 
 /// Hole 2, made permanent by a role's own default.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_with_lowered_synchronous_commit_is_told_of_until_it_is_reset() {
+async fn a_role_with_lowered_synchronous_commit_is_reported_until_it_is_reset() {
     let rig = Rig::up("lowered", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
@@ -29,8 +29,8 @@ async fn a_role_with_lowered_synchronous_commit_is_told_of_until_it_is_reset() {
     let lower = format!("ALTER ROLE {role} SET synchronous_commit = local");
     session.batch(&lower, PATIENCE).await.unwrap();
     until("the word of it", async || {
-        let told = explained(&rig);
-        told.contains("SyncSetTampered") && told.contains("synchronous_commit = local")
+        let reported = explained(&rig);
+        reported.contains("SyncSetTampered") && reported.contains("synchronous_commit = local")
     })
     .await;
     let reset = format!("ALTER ROLE {role} RESET synchronous_commit");
@@ -48,7 +48,7 @@ async fn a_role_with_lowered_synchronous_commit_is_told_of_until_it_is_reset() {
 /// A session lowers its own setting, which PostgreSQL shows to no other session. And what a strict
 /// policy does then.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out() {
+async fn a_session_that_lowers_synchronous_commit_is_reported_and_a_strict_policy_blocks_it() {
     let mut rig = Rig::up("strict-sync", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
@@ -74,8 +74,9 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     };
     let session = lowered().await;
     until("the word of it", async || {
-        let told = explained(&rig);
-        told.contains("SyncSetTampered") && told.contains("synchronous_commit is off in session")
+        let reported = explained(&rig);
+        reported.contains("SyncSetTampered")
+            && reported.contains("synchronous_commit is off in session")
     })
     .await;
     session.batch("RESET synchronous_commit", PATIENCE).await.unwrap();

@@ -79,7 +79,7 @@ pub fn patience_option(seconds: u64) -> String {
 }
 
 /// The pace of the application, and its deadlines for a login and for a statement.
-pub fn pace() -> ClientTiming {
+pub fn client_timing() -> ClientTiming {
     let usual = ClientTiming::STEADY;
     ClientTiming {
         connect_timeout: patience(usual.connect_timeout),

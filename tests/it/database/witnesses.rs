@@ -21,11 +21,11 @@ pub fn knob(name: &str, usual: u64) -> u64 {
 }
 
 /// Waits until the last renewal in the log is as wanted.
-pub async fn renewal(rig: &Rig, what: &str, is_wanted: impl Fn(&v1::HolderReport) -> bool) {
+pub async fn renewal(rig: &Rig, what: &str, is_match: impl Fn(&v1::HolderReport) -> bool) {
     let client = rig.cluster.client("operator");
     until(what, async || {
         let said = client.explain(&Rig::service()).await.ok().and_then(|it| it.said);
-        said.and_then(|said| said.report).is_some_and(|report| is_wanted(&report))
+        said.and_then(|said| said.report).is_some_and(|report| is_match(&report))
     })
     .await;
 }

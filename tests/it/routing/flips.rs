@@ -126,7 +126,7 @@ impl Drop for Ended {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_through_a_haproxy_that_is_told_is_at_the_new_primary_within_milliseconds() {
+async fn a_session_through_a_notified_haproxy_reaches_the_new_primary_within_milliseconds() {
     let stage = staged("flips-haproxy", 3).await;
     let path = stage.cluster.scratch.path();
     let (socket, config) = (path.join("haproxy.sock"), path.join("haproxy.cfg"));

@@ -85,7 +85,7 @@ impl Raw {
         }
     }
 
-    async fn is_told(&mut self, url: &str, resources: usize, gone: &[&str]) {
+    async fn receives(&mut self, url: &str, resources: usize, gone: &[&str]) {
         let gone: Vec<String> = gone.iter().map(|name| (*name).to_owned()).collect();
         assert_eq!(self.next().await.unwrap(), (url.to_owned(), resources, gone));
     }
@@ -118,7 +118,7 @@ async fn a_service_outside_a_routers_binding_is_absent_and_its_own_routes_go_on(
     stage.cluster.json(&["bindings", "set", "router/*", "--service", "shop/*"]);
     let mut raw = Raw::open(&stage.cluster.client("router")).await.unwrap();
     raw.ask(EDS, &["shop/orders.write", "stock.write"]).await;
-    raw.is_told(EDS, 1, &["stock.write"]).await;
+    raw.receives(EDS, 1, &["stock.write"]).await;
     stage.ask_for("b").await;
     raw.is_sent_to(2).await;
 }
@@ -131,8 +131,8 @@ async fn a_stream_of_xds_over_a_real_port_keeps_the_rules_of_the_protocol() {
     let mut raw = Raw::open(&client).await.unwrap();
     // Names that do not exist are answered at once, also beside names that do.
     raw.ask(EDS, &["shop/orders.write", "nothing.write", "x"]).await;
-    raw.is_told(EDS, 0, &["x"]).await;
-    raw.is_told(EDS, 1, &["nothing.write"]).await;
+    raw.receives(EDS, 0, &["x"]).await;
+    raw.receives(EDS, 1, &["nothing.write"]).await;
     let old = raw.nonces[EDS].clone();
     stage.ask_for("b").await;
     raw.is_sent_to(2).await;
@@ -140,11 +140,11 @@ async fn a_stream_of_xds_over_a_real_port_keeps_the_rules_of_the_protocol() {
     // A stale answer changes no subscription: what it adds is not sent, or it would be sent first.
     raw.ask_with(EDS, &["shop/orders.write", "shop/orders.read"], &old).await;
     raw.ask(LDS, &["nothing.read"]).await;
-    raw.is_told(LDS, 1, &[]).await;
+    raw.receives(LDS, 1, &[]).await;
     // Endpoints come again after their cluster, and no other kind does.
     raw.ask(CDS, &["shop/orders.write"]).await;
-    raw.is_told(CDS, 1, &[]).await;
-    raw.is_told(EDS, 1, &[]).await;
+    raw.receives(CDS, 1, &[]).await;
+    raw.receives(EDS, 1, &[]).await;
     // A request for an unknown kind is not answered, and does not end the stream.
     raw.ask("type.googleapis.com/nonsense", &["shop/orders.write"]).await;
     raw.ask("\u{0}\u{7f}é", &[]).await;
@@ -153,7 +153,7 @@ async fn a_stream_of_xds_over_a_real_port_keeps_the_rules_of_the_protocol() {
     other.name = "stock".parse().unwrap();
     stage.declare(&other).await;
     raw.ask(LDS, &["nothing.read", "shop/orders.write"]).await;
-    raw.is_told(LDS, 2, &[]).await;
+    raw.receives(LDS, 2, &[]).await;
     assert!(stage.router("raw").is_some());
     // A client without a subscription is told nothing, and is not listed as a router.
     for url in [EDS, CDS, LDS] {
@@ -163,7 +163,7 @@ async fn a_stream_of_xds_over_a_real_port_keeps_the_rules_of_the_protocol() {
     stage.switch_to("a").await;
     until("it follows that service no more", async || stage.router("raw").is_none()).await;
     raw.ask(LDS, &["stock.read"]).await;
-    raw.is_told(LDS, 1, &[]).await;
+    raw.receives(LDS, 1, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,7 +172,7 @@ async fn what_is_too_much_ends_its_own_stream_and_memory_stays_bounded() {
     let client = stage.cluster.client("router");
     let mut honest = Raw::open(&client).await.unwrap();
     honest.ask(EDS, &["shop/orders.write"]).await;
-    honest.is_told(EDS, 1, &[]).await;
+    honest.receives(EDS, 1, &[]).await;
     let names = |prefix: &str, many: usize| -> Vec<String> {
         (0..many).map(|at| format!("{prefix}{at}.write")).collect()
     };
@@ -182,10 +182,10 @@ async fn what_is_too_much_ends_its_own_stream_and_memory_stays_bounded() {
         (vec!["x".repeat(2_000)], Code::InvalidArgument),
         (vec![huge], Code::OutOfRange),
     ];
-    for (names, wanted) in cases {
+    for (names, expected) in cases {
         let mut raw = Raw::open(&client).await.unwrap();
         raw.ask(EDS, &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
-        assert_eq!(raw.ends().await, wanted);
+        assert_eq!(raw.ends().await, expected);
     }
     // As many as one stream may have, on streams of their own and of services of their own.
     let mut streams = Vec::new();
@@ -205,7 +205,7 @@ async fn what_is_too_much_ends_its_own_stream_and_memory_stays_bounded() {
     assert!(used < 96 * 1024, "{used} KiB for 8,000 names of three kinds");
     // The honest one is served meanwhile, and soon.
     honest.ask(EDS, &["shop/orders.write", "shop/orders.read"]).await;
-    honest.is_told(EDS, 1, &[]).await;
+    honest.receives(EDS, 1, &[]).await;
     drop(streams);
     let soon = Duration::from_secs(1);
     tokio::time::timeout(soon, stage.cluster.client("client").status()).await.unwrap().unwrap();

@@ -97,13 +97,13 @@ impl Stage {
 
     /// Asks for another primary, and waits for nothing.
     pub async fn ask_for(&self, name: &str) {
-        let wanted = RoleChangeRequest {
+        let desired = RoleChangeRequest {
             service: orders(),
             to: Some(name.parse().unwrap()),
             reason: "a test".into(),
             seen: None,
         };
-        self.operator.switchover(&wanted).await.unwrap();
+        self.operator.switchover(&desired).await.unwrap();
     }
 
     /// Another primary.

@@ -40,13 +40,13 @@ pub enum Rule {
     /// A primary sets its gates to the log's before it lets clients in.
     GatesAtStart,
     /// The survivor stops hearing a lost site before it takes its partitions.
-    SurvivorPledges,
+    SurvivorPromises,
     /// A lost site gives up its own commits before it is heard again.
     ReturnRefills,
     /// After a restore the highest epoch in the sites names the owner.
     SitesNameOwner,
     /// The survivor keeps its pledge in its database, and a restored log takes it from there.
-    PledgeOutlivesLog,
+    PromiseOutlivesLog,
     /// A new owner that has lost the barrier in a failover keeps the gate shut until it has the rows again.
     OwnerHasBarrier,
 }
@@ -61,10 +61,10 @@ impl Rule {
         (Self::HoldsUnderSyncSet, Bounds::ROLE_CHANGE, KEPT),
         (Self::TrailingSlot, Bounds::ROLE_CHANGE, KEPT),
         (Self::GatesAtStart, Bounds::LOSS, ONE_WRITER),
-        (Self::SurvivorPledges, Bounds::LOSS, KEPT),
+        (Self::SurvivorPromises, Bounds::LOSS, KEPT),
         (Self::ReturnRefills, Bounds::LOSS, KEPT),
         (Self::SitesNameOwner, Bounds::RESTORE, KEPT),
-        (Self::PledgeOutlivesLog, Bounds::DISASTER, KEPT),
+        (Self::PromiseOutlivesLog, Bounds::DISASTER, KEPT),
         (Self::OwnerHasBarrier, Bounds::REWIND, KEPT),
     ];
 }
@@ -81,12 +81,12 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    const CALM: Self =
+    const NO_FAULTS: Self =
         Self { writes: 1, hand_overs: 2, role_changes: 0, losses: 0, restores: 0, rewinds: 0 };
-    const REWIND: Self = Self { rewinds: 1, ..Self::CALM };
-    const ROLE_CHANGE: Self = Self { role_changes: 1, ..Self::CALM };
-    const RESTORE: Self = Self { restores: 1, ..Self::CALM };
-    const LOSS: Self = Self { writes: 2, hand_overs: 1, losses: 1, ..Self::CALM };
+    const REWIND: Self = Self { rewinds: 1, ..Self::NO_FAULTS };
+    const ROLE_CHANGE: Self = Self { role_changes: 1, ..Self::NO_FAULTS };
+    const RESTORE: Self = Self { restores: 1, ..Self::NO_FAULTS };
+    const LOSS: Self = Self { writes: 2, hand_overs: 1, losses: 1, ..Self::NO_FAULTS };
     const DISASTER: Self = Self { hand_overs: 0, restores: 1, ..Self::LOSS };
     const EACH_ONCE: Self =
         Self { writes: 1, hand_overs: 1, role_changes: 1, losses: 1, restores: 1, rewinds: 0 };

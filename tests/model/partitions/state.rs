@@ -47,7 +47,7 @@ pub struct Data {
 pub struct Site {
     /// It has a primary that lets clients in.
     pub serves: bool,
-    pub told: Log,
+    pub known_log: Log,
     /// The grant with the highest epoch that its database has recorded.
     pub seen: [Grant; 2],
     pub is_open: [bool; 2],
@@ -100,7 +100,7 @@ impl Site {
 
     /// Sets the gates of site `me` as its agent was told.
     pub fn obey(&mut self, me: u8) {
-        let Log { grants, lost, is_restored } = self.told;
+        let Log { grants, lost, is_restored } = self.known_log;
         self.is_open =
             grants.map(|it| it.owner == me && !it.hands_over && !is_restored && lost != Some(me));
         for (part, grant) in grants.iter().enumerate() {
@@ -115,7 +115,7 @@ impl State {
     pub(super) fn new(left: Bounds) -> Self {
         let log = Log::first();
         let sites = [0, 1].map(|me| {
-            let mut site = Site { serves: true, told: log, ..Site::default() };
+            let mut site = Site { serves: true, known_log: log, ..Site::default() };
             site.obey(me);
             site
         });

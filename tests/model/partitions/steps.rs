@@ -34,7 +34,7 @@ pub enum Step {
     Apply,
     Shut,
     Holds,
-    Pledge,
+    Promise,
     Report,
     ChangeRole,
     /// A failover with an approved loss takes all that the site has received.
@@ -46,12 +46,12 @@ pub enum Step {
 impl Action {
     pub(super) fn all() -> impl Iterator<Item = Self> {
         use Step::{
-            Apply, Begin, ChangeRole, Commit, Hear, Holds, Lose, Pledge, Report, Rewind, SetGates,
+            Apply, Begin, ChangeRole, Commit, Hear, Holds, Lose, Promise, Report, Rewind, SetGates,
             Shut, Start,
         };
         let clients = [Begin(0), Begin(1), Commit(0), Commit(1)];
         let steps =
-            [Hear, SetGates, Apply, Shut, Holds, Pledge, Report, ChangeRole, Rewind, Lose, Start];
+            [Hear, SetGates, Apply, Shut, Holds, Promise, Report, ChangeRole, Rewind, Lose, Start];
         let sites =
             clients.into_iter().chain(steps).flat_map(|step| [0, 1].map(|me| Self::Site(me, step)));
         sites.chain([Self::HandOver(0), Self::HandOver(1), Self::Assign, Self::GiveUp]).chain([
@@ -102,7 +102,7 @@ impl Partitions {
             Action::TakeOver => {
                 let heir = 1 - log.lost?;
                 let survivor = state.sites[usize::from(heir)];
-                only(survivor.is_pledged || !self.keeps(Rule::SurvivorPledges))?;
+                only(survivor.is_pledged || !self.keeps(Rule::SurvivorPromises))?;
                 for part in (0..2).filter(|part| log.grants[*part].owner != heir) {
                     state.acked[part] &= survivor.data.rows[part];
                     state.grant(part, heir, false);
@@ -150,7 +150,7 @@ impl Partitions {
             (back.safe, survivor.safe) = (back.data, survivor.data);
         }
         state.log.lost = None;
-        (survivor.is_pledged, survivor.told) = (false, state.log);
+        (survivor.is_pledged, survivor.known_log) = (false, state.log);
         Some(())
     }
 
@@ -159,7 +159,7 @@ impl Partitions {
         let (log, site) = (state.log, &mut state.sites[usize::from(me)]);
         only(site.serves != (step == Step::Start))?;
         if step == Step::Start {
-            (site.serves, site.told) = (true, log);
+            (site.serves, site.known_log) = (true, log);
             if self.keeps(Rule::GatesAtStart) {
                 site.obey(me);
             }
@@ -168,7 +168,7 @@ impl Partitions {
         if !self.keeps(Rule::TrailingSlot) {
             site.safe.applied = site.data.applied;
         }
-        (site.serves, site.has_writer, site.data, site.told) =
+        (site.serves, site.has_writer, site.data, site.known_log) =
             (false, [false; 2], site.safe, Log::default());
         if step == Step::Lose {
             // The sites are alike, so it is enough to lose the first one.
@@ -194,9 +194,9 @@ impl Partitions {
     fn site(&self, state: &mut State, me: u8, step: Step) -> Option<()> {
         let [site, other] = state.sites.get_disjoint_mut([me, 1 - me].map(usize::from)).ok()?;
         only(site.serves)?;
-        let moving = site.told.moving().map(|part| (part, site.told.grants[part]));
+        let moving = site.known_log.moving().map(|part| (part, site.known_log.grants[part]));
         match step {
-            Step::Hear => site.told = state.log,
+            Step::Hear => site.known_log = state.log,
             Step::SetGates => site.obey(me),
             Step::Begin(part) if site.is_open[part] && !site.has_writer[part] => {
                 let open =
@@ -237,11 +237,13 @@ impl Partitions {
                 }
                 state.holds |= state.log.grants[part] == grant;
             }
-            Step::Pledge if site.told.lost == Some(1 - me) => {
+            Step::Promise if site.known_log.lost == Some(1 - me) => {
                 (site.is_pledged, site.safe) = (true, site.data)
             }
-            Step::Report if site.told.is_restored && !site.can_write(0) && !site.can_write(1) => {
-                site.is_pledged &= self.keeps(Rule::PledgeOutlivesLog);
+            Step::Report
+                if site.known_log.is_restored && !site.can_write(0) && !site.can_write(1) =>
+            {
+                site.is_pledged &= self.keeps(Rule::PromiseOutlivesLog);
                 state.reported[usize::from(me)] = true;
             }
             _ => return None,

@@ -43,8 +43,8 @@ impl State {
         let instance = self.instance_mut(id);
         let was_primary = instance.run == Run::Primary;
         instance.seen = directive.revision;
-        let is_pledge = matches!(directive.order, Order::Detach(_));
-        if !is_pledge || rules.keep(Rule::PledgePersisted) {
+        let is_promise = matches!(directive.order, Order::Detach(_));
+        if !is_promise || rules.keep(Rule::PromisePersisted) {
             instance.disk.seen = directive.revision;
         }
         match directive.order {
@@ -76,11 +76,12 @@ impl State {
                     instance.upstream = None;
                 }
                 instance.run = Run::Standby;
-                instance.disk.pledge = fence;
+                instance.disk.fence_promise = fence;
                 self.send(id, fence, Proof::Recruited);
             }
             Order::Fetch(from, fence) => {
-                if instance.disk.config == Config::Detached && instance.disk.pledge == fence {
+                if instance.disk.config == Config::Detached && instance.disk.fence_promise == fence
+                {
                     instance.upstream = Some(from);
                 }
             }
@@ -254,7 +255,7 @@ impl State {
         self.receive(id, from);
         let disk = &self.instance(id).disk;
         if disk.config == Config::Detached {
-            self.send(id, disk.pledge, Proof::Recruited);
+            self.send(id, disk.fence_promise, Proof::Recruited);
         }
     }
 

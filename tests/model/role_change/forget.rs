@@ -50,7 +50,7 @@ impl Instance {
             self.reloading = None;
         }
         if self.disk.config != Config::Detached {
-            self.disk.pledge = 0;
+            self.disk.fence_promise = 0;
         }
         match self.disk.config {
             // The directive that lets it lead again brings its own names.

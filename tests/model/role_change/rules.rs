@@ -20,7 +20,7 @@ impl Rules {
     /// Whether an agent that forgot a pledge is noticed. It would also be noticed when a pledge was
     /// never written, so without that rule this one is left out too.
     pub fn remembers(self) -> bool {
-        self.keep(Rule::PledgeRemembered) && self.keep(Rule::PledgePersisted)
+        self.keep(Rule::PromiseRemembered) && self.keep(Rule::PromisePersisted)
     }
 
     /// Whether a boot counter counts accepted starts, and not every one.
@@ -42,7 +42,7 @@ pub enum Rule {
     /// B: and equal to what is recorded is not above it, if every start counts.
     BootCounterAbove,
     /// B: an agent that knows of no directive as high as a receipt of its own is quarantined too.
-    PledgeRemembered,
+    PromiseRemembered,
     /// B, D: a receipt sent before a reboot does not count after it.
     ReceiptOfThisBoot,
     /// B: nothing of an instance starts before its boot counter was judged.
@@ -54,7 +54,7 @@ pub enum Rule {
     /// D, detach: the walreceiver is gone before the receipt.
     DetachEndsReceiver,
     /// D: a receipt is a pledge, fsynced before it is sent.
-    PledgePersisted,
+    PromisePersisted,
     /// D: a receipt counts only for its own fence.
     ReceiptOfThisFence,
     /// D, OUT (c): `detached` from |S| - k + 1 members, not from |S| - k.
@@ -131,13 +131,13 @@ impl Rule {
             breaks(Rule::BootCounterCompared, S2, OLD_DISK),
             breaks(Rule::BootCounterOfAccepted, S2, Bounds { crashes: 2, ..OLD_DISK }),
             breaks(Rule::BootCounterAbove, S2, OLD_DISK),
-            breaks(Rule::PledgeRemembered, S1, Bounds::SAME_BOOT),
+            breaks(Rule::PromiseRemembered, S1, Bounds::SAME_BOOT),
             breaks(Rule::ReceiptOfThisBoot, S1, Bounds::SAME_BOOT),
             breaks(Rule::JudgedBeforeStart, S1, OLD_DISK),
             breaks(Rule::EpochComparedFirst, S2, Bounds { writes: 3, ..TWICE }),
             breaks(Rule::DetachErasesConfig, S1, REBOOT),
             breaks(Rule::DetachEndsReceiver, S1, SMALL),
-            breaks(Rule::PledgePersisted, S1, REBOOT),
+            breaks(Rule::PromisePersisted, S1, REBOOT),
             breaks(Rule::ReceiptOfThisFence, S1, Bounds { closed: 1, ..TWICE }),
             breaks(Rule::OutQuorum, S1, APPROVED),
             breaks(Rule::OutQuorum, S6, APPROVED),

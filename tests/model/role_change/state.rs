@@ -189,7 +189,7 @@ pub struct Disk {
     /// Highest directive revision obeyed.
     pub seen: Index,
     /// The last fence it was detached under.
-    pub pledge: Index,
+    pub fence_promise: Index,
     /// Last epoch it was promoted in.
     pub promoted: u8,
     /// Starts of the agent that the log accepted.

@@ -82,7 +82,7 @@ fn first_disk(id: Id, names: SyncSet, boot: u8) -> Disk {
         config,
         names,
         seen: 1,
-        pledge: 0,
+        fence_promise: 0,
         promoted: u8::from(id == FIRST),
         boot,
     }

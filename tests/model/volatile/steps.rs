@@ -23,7 +23,7 @@ pub enum Action {
     /// The agent kills a standby that does not answer.
     KillSlow(usize),
     /// The agent detaches its server, and the log takes the receipt with its position.
-    Pledge(usize),
+    Promise(usize),
     /// A renewal carries a watermark.
     Renew,
     /// The holder confirms its grant, and notes it.
@@ -144,7 +144,7 @@ impl Volatile {
             }
             let is_cut = !fence.is_planned || fence.is_resigned;
             if is_cut && (at != state.holder || fence.is_out) {
-                actions.push(Action::Pledge(at));
+                actions.push(Action::Promise(at));
                 actions.extend((!self.has(Rule::SparesStandby)).then_some(Action::KillSlow(at)));
             }
         }
@@ -174,7 +174,7 @@ impl Volatile {
             Action::Crash(at) => self.crash(state, at),
             Action::Start(at, image) => self.start(state, at, image),
             Action::KillSlow(at) => state.kill(at),
-            Action::Pledge(at) => {
+            Action::Promise(at) => {
                 let held = position(state, at);
                 state.servers[at].source = None;
                 state.fence.as_mut().expect("a pledge needs a fence").receipts[at] = Some(held);

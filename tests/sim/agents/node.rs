@@ -433,7 +433,7 @@ impl World {
     }
 
     /// A client asks this node for the holder of each election.
-    pub fn look(&mut self, n: usize) {
+    pub fn poll_node(&mut self, n: usize) {
         let always = self.mutant == Some(Mutant::BelieveForever);
         let node = &self.nodes[n];
         let now = node.machine.read(self.now);

@@ -134,7 +134,7 @@ pub enum Event {
     /// Is there a leader that can commit?
     Supervise,
     /// A client asks a node for the holder of each election.
-    Look,
+    Poll,
     /// Something breaks.
     Fault,
     /// A hypervisor stops a client's machine.

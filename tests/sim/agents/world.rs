@@ -100,7 +100,7 @@ impl World {
             self.queue.push(SECOND, Event::Wake { client: c, generation: 0 });
         }
         self.queue.push(SECOND, Event::Supervise);
-        self.queue.push(2 * SECOND, Event::Look);
+        self.queue.push(2 * SECOND, Event::Poll);
         self.queue.push(10 * SECOND, Event::Fault);
     }
 
@@ -206,13 +206,13 @@ impl World {
                 }
             }
             Event::Supervise => self.supervise(),
-            Event::Look => {
+            Event::Poll => {
                 let n = self.random.index(self.nodes.len());
                 if self.nodes[n].up && self.nodes[n].machine.runs(self.now) {
-                    self.look(n);
+                    self.poll_node(n);
                 }
                 let again = self.now + self.random.about(SECOND);
-                self.queue.push(again, Event::Look);
+                self.queue.push(again, Event::Poll);
             }
             Event::Fault => self.fault(),
             Event::Pause { client } => {

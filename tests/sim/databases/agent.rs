@@ -20,11 +20,11 @@ use regent_core::role::{
 };
 use regent_core::time::{ClockReading, Micros};
 
+use super::background_probes::found;
 use super::cutovers::Part;
 use super::host::{FENCE_BUDGET_MS, Status};
 use super::net::End;
 use super::plan::{index_of, instance_name};
-use super::senses::found;
 use super::steps::OnReturn;
 use super::world::{Place, World};
 use crate::agents::machine::{MS, SECOND, Time};
@@ -82,7 +82,7 @@ pub struct Agent {
     pub(super) hello: Option<Box<AgentStart>>,
     pub(super) stream: Option<u64>,
     pub(super) sights: BTreeMap<usize, Tried>,
-    pub(super) looks: bool,
+    pub(super) is_polling: bool,
     pub(super) canary: Option<Revision>,
     pub(super) certifying: bool,
     /// Counts the orders to begin or end nudges. While it is odd, the agent makes them.
@@ -102,7 +102,7 @@ pub struct Agent {
 
 impl Agent {
     /// Shows what the agent waits for.
-    pub fn told(&self) -> String {
+    pub fn description(&self) -> String {
         let session = self.session.as_ref().map(|open| {
             let (void, due) = (open.clock.void_reason(), open.clock.next_renewal_at());
             (open.id, void, due, open.clock.valid_until(), open.extended)
@@ -143,7 +143,7 @@ impl World {
             true => local.record_server_adopted(),
             false => local.is_exit_proven = host.is_proven(),
         }
-        if let Some((asked, seen)) = self.look_at_server(i) {
+        if let Some((asked, seen)) = self.observe_server(i) {
             local.record_poll(asked, seen, asked);
         }
         let (now, status) = (host.machine.read(self.now), host.status());
@@ -172,7 +172,7 @@ impl World {
             hello: None,
             stream: None,
             sights: BTreeMap::new(),
-            looks: false,
+            is_polling: false,
             canary: None,
             certifying: false,
             nudges: 0,
@@ -243,7 +243,7 @@ impl World {
                 now,
             )
         });
-        let upstream = agent.machine.instruction().and_then(|told| told.upstream());
+        let upstream = agent.machine.instruction().and_then(|description| description.upstream());
         let answered = upstream.and_then(|one| agent.sights.get(&index_of(&one.name))?.answered);
         let upstream_answered_ms = answered.map(|at| (real - at) / MS);
         AgentFacts { now, session, fencer, is_disk_stalled: false, upstream_answered_ms }
@@ -310,8 +310,8 @@ impl World {
                     .record_grant(Epoch { incarnation: 1, revision });
                 self.plan_renewal(i);
             }
-            AgentEffect::SetRenewalSchedule(pace) => {
-                if self.agent(i).session.as_mut()?.clock.set_renewal_rate(pace) {
+            AgentEffect::SetRenewalSchedule(schedule) => {
+                if self.agent(i).session.as_mut()?.clock.set_renewal_rate(schedule) {
                     self.plan_renewal(i);
                 }
             }
@@ -321,12 +321,12 @@ impl World {
             AgentEffect::Inspect => self.later(MS / 2, place, move |world| {
                 world.drive(i, AgentEvent::Inspected(found(&world.hosts[i].dir)));
             }),
-            AgentEffect::PollServer => self.look(i),
+            AgentEffect::PollServer => self.poll_server(i),
             AgentEffect::ProbePeers => {
                 self.later(MS, place, move |world| world.probe_neighbours(i))
             }
             AgentEffect::Certify(set) => self.certify(i, set),
-            AgentEffect::Nudge(is_wanted) => self.want_nudges(i, is_wanted),
+            AgentEffect::Nudge(is_requested) => self.want_nudges(i, is_requested),
             AgentEffect::Checkpoint(operation) => self.want_checkpoint(i, operation),
             // The models of steps and probes ask the machine for its state.
             AgentEffect::Abort | AgentEffect::Reconfigure | AgentEffect::SetPollMode { .. } => {}
@@ -341,9 +341,9 @@ impl World {
     }
 
     fn store(&mut self, i: usize, book: AgentState) -> AgentEvent {
-        self.judge_notebook(i, &book);
-        let pledges = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
-        if !leaves_out(Mutant::PromiseSynced) || !pledges {
+        self.judge_agent_state(i, &book);
+        let promises = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
+        if !leaves_out(Mutant::PromiseSynced) || !promises {
             self.hosts[i].book = Some(book);
         }
         AgentEvent::Stored(Ok(()))

@@ -15,7 +15,7 @@ use crate::agents::machine::{MS, SECOND, Time};
 use crate::agents::random::Random;
 
 /// Between two looks at a round.
-const LOOK: Time = 100 * MS;
+const POLL_INTERVAL: Time = 100 * MS;
 /// A round waits this long for a grant, and as long for the service to recover.
 const PATIENCE: Time = 12 * SECOND;
 /// Per mille of rounds that get a second fault.
@@ -91,12 +91,13 @@ impl Plan {
 impl World {
     /// Begins the next round when the service has recovered, or at `until`.
     pub(super) fn await_recovery(&mut self, aim: Aim, until: Time) {
-        if self.now >= self.calm {
-            return self.calm_down();
+        if self.now >= self.faults_end {
+            return self.end_faults();
         }
         match self.holder().filter(|holder| self.has_recovered(*holder) || self.now >= until) {
             Some(holder) => self.begin_round(aim, holder),
-            None => self.later(LOOK, Place::World, move |world| world.await_recovery(aim, until)),
+            None => self
+                .later(POLL_INTERVAL, Place::World, move |world| world.await_recovery(aim, until)),
         }
     }
 
@@ -142,7 +143,7 @@ impl World {
         }
         if self.random.chance(DISTURBED) {
             let wait = self.random.between(MS, 1_500 * MS);
-            self.later(wait.min(self.calm - self.now - 1), Place::World, Self::strike_any);
+            self.later(wait.min(self.faults_end - self.now - 1), Place::World, Self::strike_any);
         }
         self.await_grant(aim, round);
     }
@@ -154,8 +155,9 @@ impl World {
 
     fn await_grant(&mut self, aim: Aim, round: Round) {
         let is_granted = self.coord.role().is_some_and(|role| role.epoch > round.epoch);
-        if !is_granted && self.now < round.until.min(self.calm) {
-            return self.later(LOOK, Place::World, move |world| world.await_grant(aim, round));
+        if !is_granted && self.now < round.until.min(self.faults_end) {
+            return self
+                .later(POLL_INTERVAL, Place::World, move |world| world.await_grant(aim, round));
         }
         // One writer looks for the new primary, and the other stays with the old one while that answers.
         self.leave(0);

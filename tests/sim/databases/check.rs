@@ -289,17 +289,18 @@ impl World {
             return;
         }
         let ids: BTreeSet<u64> = lost.iter().map(|it| it.id).collect();
-        let by_people = grant.complete == Some(CompletenessProof::Approved)
+        let by_approval = grant.complete == Some(CompletenessProof::Approved)
             || grant.out == Some(FencingProof::Approved);
         let is_excused = self.check.copied || lost.iter().all(|it| it.struck);
         let is_promised = self.plan.may_hold && grant.out == Some(FencingProof::Lapsed)
             || self.plan.may_block && grant.loss.ms.is_some_and(|ms| ms <= HARD_RPO_MS);
-        let is_shown =
-            grant.out == Some(FencingProof::HoldLapsed) || is_promised || by_people && !is_excused;
+        let is_shown = grant.out == Some(FencingProof::HoldLapsed)
+            || is_promised
+            || by_approval && !is_excused;
         if is_shown && grant.loss.ms.is_some() {
             // People have allowed the figure that they were shown, and no more.
             self.judge_loss(&grant, &lost, u64::MAX);
-        } else if by_people || is_excused {
+        } else if by_approval || is_excused {
             self.check.stats.excused += lost.len() as u64;
         } else if grant.complete == Some(CompletenessProof::WithinBound) {
             let most =
@@ -355,7 +356,7 @@ impl World {
     }
 
     /// An agent wrote its notebook.
-    pub fn judge_notebook(&mut self, i: usize, book: &AgentState) {
+    pub fn judge_agent_state(&mut self, i: usize, book: &AgentState) {
         let highest = self.check.seen.entry((i, book.disk)).or_default();
         if book.directive_number() < *highest {
             let text = format!("S4: {i} obeys {:?} after {highest:?}", book.directive_number());
@@ -450,12 +451,12 @@ impl World {
         let asks = operation.as_ref().is_some_and(|row| row.approval.is_some());
         let is_open = role.fence.is_some()
             || !self.serves() && operation.as_ref().is_some_and(|row| row.is_announced_failover());
-        if asks && is_open || self.needs_people() || self.swap_needs_people() {
+        if asks && is_open || self.needs_operator() || self.swap_needs_operator() {
             self.check.stats.asked += 1;
             return;
         }
         let agents: Vec<_> =
-            self.hosts.iter().map(|host| host.agent.as_ref().map(Agent::told)).collect();
+            self.hosts.iter().map(|host| host.agent.as_ref().map(Agent::description)).collect();
         let text = format!(
             "S13: {} s after the last fault nobody serves, or is sent to who does, or a role change goes \
              on; agents {agents:?}; \
@@ -471,7 +472,7 @@ impl World {
     }
 
     /// No rule can bring it back: too few sound copies are left.
-    fn needs_people(&self) -> bool {
+    fn needs_operator(&self) -> bool {
         let Some(role) = self.coord.role() else { return true };
         let sound = role.instances.iter().filter(|(_, row)| row.quarantined.is_none());
         let sound = sound.map(|(name, _)| index_of(name)).filter(|i| self.hosts[*i].up);

@@ -41,7 +41,7 @@ pub type OnReply = Box<dyn FnOnce(&mut World, &Reply)>;
 struct Entry {
     id: u64,
     bytes: Vec<u8>,
-    told: Option<OnReply>,
+    callback: Option<OnReply>,
 }
 
 /// One coordinator.
@@ -194,14 +194,14 @@ impl World {
         self.is_node_awake(n) && reached.count() * 2 > self.coord.nodes.len()
     }
 
-    /// Node `from` hands an entry to the leader, which proposes it. `told` gets the reply, if the
+    /// Node `from` hands an entry to the leader, which proposes it. `callback` gets the reply, if the
     /// entry is committed.
     pub fn propose(
         &mut self,
         from: usize,
         by: Principal,
         command: &StateCommand,
-        told: OnReply,
+        callback: OnReply,
     ) -> u64 {
         let id = self.fresh();
         let leader = self.coord.leader;
@@ -209,8 +209,8 @@ impl World {
             return id;
         }
         let bytes = self.entry(by, command);
-        let told = Some(told);
-        self.coord.flying.push_back(Entry { id, bytes, told });
+        let callback = Some(callback);
+        self.coord.flying.push_back(Entry { id, bytes, callback });
         let slow = self.random.chance(15) && self.plan.between > 0;
         let delay = if slow {
             self.random.between(MS, 3 * SECOND)
@@ -239,8 +239,8 @@ impl World {
                     self.coord.rest = self.now + 100 * MS;
                 }
             }
-            if let Some(told) = entry.told {
-                told(self, &reply);
+            if let Some(callback) = entry.callback {
+                callback(self, &reply);
             }
             // A retry of the same request, as a client makes one whose answer was lost.
             if self.random.chance(5) {
@@ -384,8 +384,8 @@ impl World {
             self.propose(leader, Principal::cluster(), &command, Box::new(|_, _| {}));
         }
         for command in decided {
-            let told = self.after_proposal(&command);
-            let id = self.propose(leader, Principal::cluster(), &command, told);
+            let callback = self.after_proposal(&command);
+            let id = self.propose(leader, Principal::cluster(), &command, callback);
             self.coord.busy = Some((id, self.now));
         }
     }
@@ -410,7 +410,7 @@ impl World {
         }
         let batch: Vec<_> = flights.iter().map(|flight| flight.renewal.clone()).collect();
         let command = StateCommand::renew(&batch, self.coord.state.cluster().feature_level);
-        let told = move |world: &mut World, reply: &Reply| {
+        let callback = move |world: &mut World, reply: &Reply| {
             let Reply::Renewed { outcomes, .. } = reply else { return };
             for (flight, outcome) in flights.iter().zip(outcomes) {
                 let (renewal, i) = (flight.renewal.renewal, flight.instance);
@@ -421,7 +421,7 @@ impl World {
                 });
             }
         };
-        self.propose(self.coord.leader, Principal::cluster(), &command, Box::new(told));
+        self.propose(self.coord.leader, Principal::cluster(), &command, Box::new(callback));
     }
 
     /// From a node to an agent, over a connection of its own: it may be lost, or come twice.
@@ -508,8 +508,8 @@ impl World {
         while let Some(mut entry) = self.coord.flying.pop_front() {
             let reply = self.apply(&entry.bytes);
             let hears = self.random.chance(300);
-            if let Some(told) = entry.told.take().filter(|_| hears) {
-                told(self, &reply);
+            if let Some(callback) = entry.callback.take().filter(|_| hears) {
+                callback(self, &reply);
             }
         }
         self.coord.renewals.clear();

@@ -125,7 +125,7 @@ impl Profile {
             (NodesGone, 2),
         ];
         let only: &[(Fault, u64)] = match self {
-            Self::Mixed | Self::Proofs | Self::Cutovers | Self::Upkeep => usual,
+            Self::Mixed | Self::Proofs | Self::Cutovers | Self::RoutineMaintenance => usual,
             Self::Quiet => &[(ServerDies, 1)],
             Self::Cuts => &[
                 (CutFromNodes, 6),
@@ -234,7 +234,7 @@ impl Profile {
         of.retain(|(fault, _)| {
             self != Self::Cutovers || !matches!(fault, DiskGoesBack | DiskIsLost)
         });
-        of.extend((self == Self::Upkeep).then_some((Work, 40)));
+        of.extend((self == Self::RoutineMaintenance).then_some((Work, 40)));
         let unscaled = of.clone();
         // A seed is about some things more than others.
         for (_, weight) in &mut of {
@@ -267,12 +267,12 @@ pub fn next(world: &mut World) {
     if world.plan.has_episodes {
         return world.later(4 * SECOND, Place::World, World::episode);
     }
-    if world.now >= world.calm {
-        return world.calm_down();
+    if world.now >= world.faults_end {
+        return world.end_faults();
     }
     let between = world.plan.between;
     let wait = world.random.about(between);
-    world.later(wait.min(world.calm.saturating_sub(world.now) + 1), Place::World, next);
+    world.later(wait.min(world.faults_end.saturating_sub(world.now) + 1), Place::World, next);
     let count = if world.random.chance(250) { 2 } else { 1 };
     for _ in 0..count {
         world.strike_any();
@@ -541,17 +541,17 @@ impl World {
     /// A standby was told to detach: some lose power just then.
     pub fn after_detach(&mut self, i: usize) {
         let (reboot, wait) = (self.plan.weights.reboot, self.random.between(MS, 80 * MS));
-        if self.now < self.calm && self.random.chance(reboot) {
+        if self.now < self.faults_end && self.random.chance(reboot) {
             let off = self.random.between(100 * MS, 3 * SECOND);
             let stranger = self.random.chance(self.plan.weights.stranger);
             self.later(wait, Place::World, move |world| world.power_cycle(i, off, stranger));
-        } else if self.now < self.calm && self.random.chance(reboot) {
+        } else if self.now < self.faults_end && self.random.chance(reboot) {
             self.later(wait, Place::Host(i), move |world| world.die(i));
         }
     }
 
     /// Nothing is broken any more.
-    pub(super) fn calm_down(&mut self) {
+    pub(super) fn end_faults(&mut self) {
         self.say(|| "-- calm".into());
         self.net = super::net::Net::default();
         self.end_twin();

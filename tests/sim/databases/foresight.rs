@@ -235,7 +235,7 @@ fn all_rules_hold_under_faults_during_a_freeze() {
         (1..=60).filter_map(|seed| Some((seed, newest_world(seed, &Options::default())?)))
     {
         world.plan.answers = 700;
-        world.freeze_until(world.calm);
+        world.freeze_until(world.faults_end);
         let outcome = world.run();
         assert_eq!(outcome.violations, [""; 0], "seed {seed}");
         grants += outcome.stats.grants - 1;

@@ -27,14 +27,14 @@ struct Seen {
 
 /// Cuts the links between the instances for which `is_cut` holds, given the primary.
 fn assert_after_cut(
-    is_wanted: fn(&Plan) -> bool,
+    is_match: fn(&Plan) -> bool,
     is_cut: fn(usize, [usize; 2]) -> bool,
     want: &Seen,
 ) {
     let (profile, mode) = (Profile::Quiet, Some(ReplicationMode::Quorum));
     let options = Options { profile, mode, ..Options::default() };
     let worlds = (1..).map(|seed| (seed, World::new(seed, &options)));
-    let worlds = worlds.filter(|(_, it)| it.plan.far == 0 && is_wanted(&it.plan));
+    let worlds = worlds.filter(|(_, it)| it.plan.far == 0 && is_match(&it.plan));
     for (seed, mut world) in worlds.take(SEEDS) {
         world.plan.between = 0;
         let (result, results) = channel();
@@ -84,6 +84,6 @@ fn with_degrade_a_cut_between_two_instances_stops_no_writes() {
 #[test]
 fn a_primary_that_is_cut_off_from_standbys_which_reach_each_other_is_replaced() {
     let want = Seen { grant_count: 1, stays_open: false, writes: true };
-    let is_wanted = |plan: &Plan| plan.instances > 2 && !plan.degrade;
-    assert_after_cut(is_wanted, |primary, link| link.contains(&primary), &want);
+    let is_match = |plan: &Plan| plan.instances > 2 && !plan.degrade;
+    assert_after_cut(is_match, |primary, link| link.contains(&primary), &want);
 }

@@ -177,12 +177,12 @@ impl World {
         let place = self.fencer_place(i);
         self.later(wait, place, move |world| {
             if world.hosts[i].fencer.timer == timer {
-                world.look_at_deadline(i);
+                world.check_deadline(i);
             }
         });
     }
 
-    fn look_at_deadline(&mut self, i: usize) {
+    fn check_deadline(&mut self, i: usize) {
         let host = &mut self.hosts[i];
         let now = host.machine.read(self.now);
         let until = host.fencer.lease.view().until;
@@ -275,7 +275,7 @@ impl World {
         if host.runs_fenced() {
             return Ok(sequence);
         }
-        if self.now < self.upkeep.starts_fail_until {
+        if self.now < self.routine_maintenance.starts_fail_until {
             return Err("a setting keeps the server from starting");
         }
         let now = host.machine.read(self.now);
@@ -292,23 +292,23 @@ impl World {
         Ok(sequence)
     }
 
-    /// The fencer is asked to stop the server; `told` hears when nothing runs.
+    /// The fencer is asked to stop the server; `callback` hears when nothing runs.
     pub fn fenced_stop(
         &mut self,
         i: usize,
         mode: StopMode,
-        told: impl FnOnce(&mut Self) + 'static,
+        callback: impl FnOnce(&mut Self) + 'static,
     ) {
         let place = self.fencer_place(i);
         if !self.hosts[i].runs_fenced() {
-            self.later(200, place, told);
+            self.later(200, place, callback);
             return;
         }
         if mode == StopMode::Kill {
             let wait = self.random.between(200, 8 * MS);
             self.later(wait, place, move |world| {
                 world.fenced(i, TerminationReason::Stop(mode), None);
-                told(world);
+                callback(world);
             });
             return;
         }
@@ -326,7 +326,7 @@ impl World {
                 world.hosts[i].dir.clean = world.shutdown_is_last(i);
                 world.fenced(i, TerminationReason::Stop(mode), Some(0));
             }
-            told(world);
+            callback(world);
         });
     }
 
@@ -392,7 +392,7 @@ impl World {
 
     /// Power is back: perhaps the distribution's unit starts what lies there, then the agent comes.
     pub fn power_on(&mut self, i: usize, stranger_for: Time) {
-        if i >= self.plan.instances && self.now >= self.calm {
+        if i >= self.plan.instances && self.now >= self.faults_end {
             return;
         }
         let host = &mut self.hosts[i];

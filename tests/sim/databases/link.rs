@@ -50,18 +50,18 @@ impl World {
         else {
             return self.link_after(i, 60 * MS);
         };
-        let wanted = service.spec.policy.ttl_ms;
+        let expected = service.spec.policy.ttl_ms;
         let now = self.hosts[i].machine.read(self.now);
         let agent = self.agent(i);
         let mark = agent.machine.grant();
         let fits = agent
             .session
             .as_mut()
-            .is_some_and(|open| !open.is_over(mark, now) && open.ttl_ms == wanted);
+            .is_some_and(|open| !open.is_over(mark, now) && open.ttl_ms == expected);
         if fits {
             self.attach(i);
         } else {
-            self.open_session(i, wanted, |world, i| world.attach(i));
+            self.open_session(i, expected, |world, i| world.attach(i));
         }
     }
 
@@ -96,7 +96,7 @@ impl World {
         };
         self.carry_to_node(i, node, move |world| {
             let by = Principal::new(AccessRole::Agent, format!("s/{}", world.name_of(i)));
-            let told = move |world: &mut World, reply: &Reply| {
+            let callback = move |world: &mut World, reply: &Reply| {
                 if let Reply::SessionOpened { session, .. } = reply {
                     let session = *session;
                     world.carry_to_instance(node, i, life, move |world| {
@@ -106,7 +106,7 @@ impl World {
                     });
                 }
             };
-            world.propose(node, by, &command, Box::new(told));
+            world.propose(node, by, &command, Box::new(callback));
         });
     }
 

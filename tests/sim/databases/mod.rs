@@ -18,6 +18,7 @@
 
 mod agent;
 mod aims;
+mod background_probes;
 mod campaign;
 mod check;
 mod cli;
@@ -39,9 +40,9 @@ mod link;
 mod maintenance;
 mod names;
 mod net;
+mod operators;
 mod order;
 mod pages;
-mod people;
 mod plan;
 mod postgres;
 #[cfg(test)]
@@ -54,14 +55,13 @@ mod replaced;
 #[cfg(test)]
 mod rest;
 mod routes;
-mod senses;
+mod routine_maintenance;
 mod steps;
 mod streams;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod twins;
-mod upkeep;
 mod wal;
 mod world;
 
@@ -126,7 +126,7 @@ pub enum Profile {
     /// Restores, major upgrades, and the way back.
     Cutovers,
     /// Restarts, reinits, and new names of streams.
-    Upkeep,
+    RoutineMaintenance,
     /// Agents that are stopped or restarted under a fencer that keeps running.
     Maintenance,
     /// A primary that holds while it is cut off from the coordinators only, and is then replaced.
@@ -157,7 +157,7 @@ impl Profile {
         (Self::Regions, "regions"),
         (Self::Proofs, "proofs"),
         (Self::Cutovers, "cutovers"),
-        (Self::Upkeep, "upkeep"),
+        (Self::RoutineMaintenance, "upkeep"),
         (Self::Maintenance, "maintenance"),
         (Self::HeldRoutes, "held-routes"),
     ];
@@ -316,7 +316,7 @@ pub struct Stats {
     /// What became of cutovers.
     pub cutovers: cutovers::Counts,
     /// What became of voluntary disruptions.
-    pub upkeep: upkeep::Counts,
+    pub routine_maintenance: routine_maintenance::Counts,
 }
 
 impl Stats {
@@ -367,7 +367,7 @@ impl Stats {
         self.left += other.left;
         self.replaced += other.replaced;
         self.cutovers.add(&other.cutovers);
-        self.upkeep.add(&other.upkeep);
+        self.routine_maintenance.add(&other.routine_maintenance);
     }
 }
 

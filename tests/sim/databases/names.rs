@@ -121,7 +121,7 @@ impl World {
             return self.failed(at, "the names were not read");
         }
         let within = by.saturating_sub(self.now).max(MS);
-        let told = move |world: &mut Self, returned: bool| {
+        let callback = move |world: &mut Self, returned: bool| {
             if !world.is_at(at) {
             } else if returned {
                 world.ok(at, change);
@@ -129,6 +129,6 @@ impl World {
                 world.failed(at, "no commit returned");
             }
         };
-        self.own_commit(at.i, Kind::Write, within, Box::new(told));
+        self.own_commit(at.i, Kind::Write, within, Box::new(callback));
     }
 }

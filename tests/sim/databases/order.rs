@@ -73,13 +73,13 @@ impl World {
             return;
         }
         self.check.stats.announced += 1;
-        let told = |role: &ServiceRole| -> Vec<_> {
+        let reported = |role: &ServiceRole| -> Vec<_> {
             role.instances
                 .iter()
                 .map(|(name, row)| (name.clone(), row.directive.number()))
                 .collect()
         };
-        if told(before) != told(now) || before.fence.is_some() || now.fence.is_some() {
+        if reported(before) != reported(now) || before.fence.is_some() || now.fence.is_some() {
             self.check.broken("D: a switchover that is only announced changes something".into());
         }
     }

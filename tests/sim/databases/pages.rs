@@ -112,10 +112,12 @@ impl World {
         let at = format!("at {}.{:06} s", self.now / SECOND, self.now % SECOND);
         let agent = self.agent(i);
         let held_up = agent.frozen_until;
-        let told_ms = agent.machine.instruction().map(|told| told.spec.policy.ttl_ms);
+        let instructed_ms =
+            agent.machine.instruction().map(|instructed| instructed.spec.policy.ttl_ms);
         let record = agent.machine.agent_state().hold.as_ref();
-        let ttl_ms = told_ms.or(record.map(|it| it.terms.ttl_ms.max(it.lease_ttl_ms))).unwrap_or(0);
-        self.check.stats.continued += u64::from(told_ms.is_none());
+        let ttl_ms =
+            instructed_ms.or(record.map(|it| it.terms.ttl_ms.max(it.lease_ttl_ms))).unwrap_or(0);
+        self.check.stats.continued += u64::from(instructed_ms.is_none());
         self.check.stats.named += 1;
         self.check.stats.held_up += u64::from(held_up > self.now);
         let name = self.hosts[i].name;

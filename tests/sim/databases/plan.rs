@@ -144,7 +144,7 @@ impl Plan {
             Profile::Proofs => plan.aimed(options, random),
             // Below the level of tagged names, the first episode raises the level, and so renames the
             // streams.
-            Profile::Upkeep if random.chance(500) => Self {
+            Profile::RoutineMaintenance if random.chance(500) => Self {
                 has_episodes: true,
                 two_needed: false,
                 level: if random.chance(400) { SERVICE_EXTRAS_LEVEL - 1 } else { FEATURE_LEVEL },

@@ -115,14 +115,14 @@ impl World {
                 format!("the agent of {standby} is down")
             }
             5 | 6 if self.plan.spare && self.plan.mode == ReplicationMode::Lease => {
-                self.upkeep.delayed = Some(last);
+                self.routine_maintenance.delayed = Some(last);
                 self.stall_replay(last, FOREVER);
                 self.crash_server(last);
                 format!("the delayed standby {last} has restarted")
             }
             // If each commit waited for that link, the service would be all but down before the event.
             7 if self.plan.scope != SyncScope::Regions && !self.is_always_awaited(standby) => {
-                self.upkeep.slow_link =
+                self.routine_maintenance.slow_link =
                     Some((standby, self.hosts[standby].dir.wal.flushed, self.now));
                 format!("the link to {standby} is slow")
             }

@@ -66,13 +66,13 @@ impl World {
     pub(super) fn judge_let_in(&mut self, i: usize) {
         let Some((epoch, to, led)) = self.check.in_force() else { return };
         let host = &self.hosts[i];
-        let told = host.book.as_ref().and_then(|book| book.directive.as_ref());
+        let directed = host.book.as_ref().and_then(|book| book.directive.as_ref());
         let primary = self.hosts.iter().find(|it| {
             let wal = &it.dir.wal;
             let has_it = !led || wal.epoch(wal.end()) == epoch;
             it.name == to && it.dir.present && !it.dir.broken && has_it
         });
-        let Some(primary) = primary.filter(|_| told.is_some_and(|it| it.epoch >= epoch)) else {
+        let Some(primary) = primary.filter(|_| directed.is_some_and(|it| it.epoch >= epoch)) else {
             return;
         };
         let (shared, end) = (host.dir.wal.shared(&primary.dir.wal), host.dir.wal.end());

@@ -52,7 +52,7 @@ impl World {
         );
         let (leader, by) = (self.coord.leader, Principal::new(AccessRole::Operator, "ann"));
         let brought = backup.clone();
-        let told = move |world: &mut Self, reply: &Reply| {
+        let callback = move |world: &mut Self, reply: &Reply| {
             if matches!(reply, Reply::Rejected(_)) || world.hosts[i].up {
                 return;
             }
@@ -64,7 +64,7 @@ impl World {
             }
             world.power_on(i, 0);
         };
-        self.propose(leader, by, &command, Box::new(told));
+        self.propose(leader, by, &command, Box::new(callback));
         self.later(SECOND, Place::World, move |world| world.replace_host(i, backup));
     }
 }

@@ -15,7 +15,7 @@ use crate::agents::machine::{MS, SECOND, Time};
 
 const SEEDS: u64 = 40;
 /// The simulated leader looks each 45 ms at least, once to call and once to fence. Timers are late.
-const LOOKS: Time = 140 * MS;
+const POLL_TIME: Time = 140 * MS;
 
 /// Whether something has happened to the service whose primary was this instance.
 type Sign = fn(&mut World, usize) -> bool;
@@ -75,7 +75,10 @@ fn is_fenced(world: &mut World, _: usize) -> bool {
 fn a_silent_primary_is_fenced_as_early_as_without_a_rest() {
     let times =
         times(|world, primary| world.cut_for(world.ends(primary, true), 9 * SECOND), is_fenced);
-    assert!(times.iter().all(|it| it.is_some_and(|it| it <= SILENT_AFTER.0 + LOOKS)), "{times:?}");
+    assert!(
+        times.iter().all(|it| it.is_some_and(|it| it <= SILENT_AFTER.0 + POLL_TIME)),
+        "{times:?}"
+    );
 }
 
 #[test]

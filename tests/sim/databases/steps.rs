@@ -8,10 +8,10 @@ use regent_core::mutant::{Mutant, leaves_out};
 use regent_fencer::FencerDeadline;
 use regent_fencer::wire::{StartDeadline, StopMode};
 
+use super::background_probes::found;
 use super::net::End;
 use super::plan::index_of;
 use super::postgres::Names;
-use super::senses::found;
 use super::wal::{Kind, Wal};
 use super::world::World;
 use crate::agents::machine::{MS, SECOND, Time};
@@ -423,7 +423,7 @@ impl World {
         if !self.asks(at) {
             return;
         }
-        let told = move |world: &mut Self, returned: bool| {
+        let callback = move |world: &mut Self, returned: bool| {
             if !world.is_at(at) {
             } else if returned {
                 world.ok(at, StepResult::Wrote(epoch));
@@ -431,7 +431,7 @@ impl World {
                 world.failed(at, "no commit returned");
             }
         };
-        let number = self.own_commit(at.i, Kind::Epoch(epoch), COMMIT, Box::new(told));
+        let number = self.own_commit(at.i, Kind::Epoch(epoch), COMMIT, Box::new(callback));
         if leaves_out(Mutant::CoveredByNewTransaction) {
             self.then(at, MS, move |world| world.returned(at.i, number));
         }

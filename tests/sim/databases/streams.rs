@@ -34,7 +34,7 @@ struct Stream {
     life: u64,
     node: usize,
     accepted: Option<Accepted>,
-    told: Option<Instruction>,
+    instruction: Option<Instruction>,
     asks: VecDeque<(u64, AgentLogRequest)>,
     under_way: bool,
     /// What is sent arrives in the order in which it was sent.
@@ -59,7 +59,7 @@ impl World {
             life,
             node,
             accepted: None,
-            told: None,
+            instruction: None,
             asks: VecDeque::new(),
             under_way: false,
             up: self.now,
@@ -90,7 +90,7 @@ impl World {
             }
             let now = world.coord.nodes[leader].machine.read(world.now);
             let (service, name) = (service_name(), world.name_of(i));
-            if world.upkeep.delayed == Some(i) {
+            if world.routine_maintenance.delayed == Some(i) {
                 let (kind, detail) = (ConditionKind::ReplayDelayed, String::new());
                 seen.conditions.push(InstanceCondition::new(kind, 0, detail));
             }
@@ -276,14 +276,15 @@ impl World {
         if row.nonce != accepted.nonce {
             return self.break_stream(id);
         }
-        let Some(told) = build_instruction(rows, &name, accepted.session) else { return };
-        if stream.told.as_ref().is_some_and(|before| has_same_content(before, &told)) {
+        let Some(instruction) = build_instruction(rows, &name, accepted.session) else { return };
+        if stream.instruction.as_ref().is_some_and(|before| has_same_content(before, &instruction))
+        {
             return;
         }
         if let Some(stream) = self.coord.streams.open.get_mut(&id) {
-            stream.told = Some(told.clone());
+            stream.instruction = Some(instruction.clone());
         }
-        self.down(id, AgentEvent::Instructed(Box::new(told)));
+        self.down(id, AgentEvent::Instructed(Box::new(instruction)));
     }
 }
 

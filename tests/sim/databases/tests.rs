@@ -77,7 +77,7 @@ const PROOFS: [Hunt; 8] = [
 
 /// The order of its steps, and what lies on disks.
 const ORDER: [Hunt; 14] = [
-    (Mutant::StopChecked, Profile::Upkeep, ReplicationMode::Quorum, "V"),
+    (Mutant::StopChecked, Profile::RoutineMaintenance, ReplicationMode::Quorum, "V"),
     (Mutant::PromiseSynced, Profile::Detaches, ReplicationMode::Quorum, "S4"),
     (Mutant::LowerDirectiveRefused, Profile::Clocks, ReplicationMode::Lease, "S4"),
     (Mutant::StartsJudged, Profile::Crashes, ReplicationMode::Quorum, "S2"),
@@ -276,8 +276,12 @@ fn the_primary_is_changed_in_every_way_that_there_is() {
 
 #[test]
 fn no_restart_reinit_or_rename_stops_writes_beyond_its_announced_pause() {
-    let options = Options { profile: Profile::Upkeep, duration_ms: 150_000, ..Options::default() };
-    let it = sum(&options, 60).upkeep;
+    let options = Options {
+        profile: Profile::RoutineMaintenance,
+        duration_ms: 150_000,
+        ..Options::default()
+    };
+    let it = sum(&options, 60).routine_maintenance;
     assert!(it.episodes > 50 && it.done > 30 && it.waits > 50, "{it:?}");
     assert!(it.revoked > 5 && it.renames > 20, "{it:?}");
 }

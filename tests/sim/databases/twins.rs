@@ -48,7 +48,7 @@ impl World {
 
     fn start_twin(&mut self, of: usize, twin: Host) {
         let j = self.plan.instances;
-        if self.now >= self.calm || self.hosts.get(j).is_some_and(|before| before.up) {
+        if self.now >= self.faults_end || self.hosts.get(j).is_some_and(|before| before.up) {
             return;
         }
         self.hosts.truncate(j);

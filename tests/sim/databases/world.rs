@@ -18,7 +18,7 @@ use super::pages::Pages;
 use super::postgres::Conn;
 use super::readers::Reader;
 use super::routes::Routers;
-use super::upkeep::Upkeep;
+use super::routine_maintenance::RoutineMaintenance;
 use super::{Options, Outcome, Profile, faults, plan};
 use crate::agents::machine::{MS, Machine, SECOND, Time};
 use crate::agents::random::Random;
@@ -82,7 +82,7 @@ enum Ready {
 pub struct World {
     pub now: Time,
     /// From here on nothing breaks any more.
-    pub calm: Time,
+    pub faults_end: Time,
     end: Time,
     pub options: Options,
     pub plan: plan::Plan,
@@ -107,7 +107,7 @@ pub struct World {
     /// Instances whose hosts were lost for good.
     pub replaced: BTreeSet<usize>,
     pub cutovers: Cutovers,
-    pub upkeep: Upkeep,
+    pub routine_maintenance: RoutineMaintenance,
     heap: BinaryHeap<Due>,
     orders: u64,
     ids: u64,
@@ -127,11 +127,11 @@ impl World {
         let machines: Vec<_> = (0..plan.instances).map(|_| machine(-most)).collect();
         let hosts: Vec<Host> =
             machines.into_iter().enumerate().map(|(i, it)| Host::new(i, it)).collect();
-        let calm = options.duration_ms * MS;
+        let faults_end = options.duration_ms * MS;
         let mut world = Self {
             now: 0,
-            calm,
-            end: calm + super::LIVENESS_MS * MS,
+            faults_end,
+            end: faults_end + super::LIVENESS_MS * MS,
             options: *options,
             rules: ClockMargins::PRODUCTION,
             random,
@@ -150,7 +150,7 @@ impl World {
             heir: None,
             replaced: BTreeSet::new(),
             cutovers: Cutovers::default(),
-            upkeep: Upkeep::default(),
+            routine_maintenance: RoutineMaintenance::default(),
             heap: BinaryHeap::new(),
             orders: 0,
             ids: 1,
@@ -169,7 +169,7 @@ impl World {
         }
         world.later(SECOND, Place::World, Self::keep_connections);
         world.later(4 * SECOND, Place::World, faults::next);
-        world.later(2 * SECOND, Place::World, Self::people);
+        world.later(2 * SECOND, Place::World, Self::operators);
         world.later(SECOND, Place::World, Self::ask_pages);
         for n in 0..3 {
             world.later(SECOND, Place::World, move |world| world.follow_routes(n));

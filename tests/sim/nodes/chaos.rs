@@ -118,7 +118,7 @@ impl Site {
             tokio::time::sleep(Duration::from_millis(pause)).await;
             self.recover_due().await;
             self.retire();
-            self.look();
+            self.check_now();
             if self.world.chance(400) {
                 self.fault().await;
             }
@@ -165,7 +165,7 @@ impl Site {
     }
 
     /// Looks at all nodes at once.
-    fn look(&mut self) {
+    fn check_now(&mut self) {
         for node in self.world.nodes() {
             let status = node.consensus.status().borrow().clone();
             // With honest disks no node reports trouble. A follower that lost what it acknowledged does.
@@ -182,7 +182,7 @@ impl Site {
                 self.world.violation(format!("node {} stopped: {why}", node.id));
             }
         }
-        leases::look(&self.world);
+        leases::check_now(&self.world);
     }
 
     fn crash(&mut self, id: u64) {
@@ -419,7 +419,7 @@ impl Site {
         loop {
             tokio::time::sleep(Duration::from_millis(50)).await;
             self.recover_due().await;
-            self.look();
+            self.check_now();
             let members: BTreeSet<u64> = match self.leader() {
                 Some(leader) => {
                     let status = leader.consensus.status().borrow().clone();
@@ -468,7 +468,7 @@ impl Site {
         let end = Instant::now() + limit;
         while Instant::now() < end && self.world.checker().violation().is_none() {
             self.recover_due().await;
-            self.look();
+            self.check_now();
             if let Some(leader) = self.leader() {
                 let bytes = entry(node_principal(0), None, command);
                 let reply = leader.consensus.propose(bytes, Duration::from_millis(500)).await;

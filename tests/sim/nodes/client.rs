@@ -129,7 +129,7 @@ impl Client {
                     clock.handle_reply(renewal.number, RenewalAnswer::Outcome(*outcome), now);
                 }
             }
-            leases::look(&client.world);
+            leases::check_now(&client.world);
         };
         drop(self.life.spawn(self.world.seed(), send));
     }
@@ -246,7 +246,7 @@ impl Client {
                 core.grants.insert(name.clone(), epoch);
             }
         }
-        leases::look(&self.world);
+        leases::check_now(&self.world);
     }
 
     fn gone(&self, session: &HolderSession) {

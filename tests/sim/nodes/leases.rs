@@ -33,7 +33,7 @@ fn holders(world: &World) -> Holders {
 }
 
 /// A client may have begun to hold: looks at all clients and nodes.
-pub fn look(world: &World) {
+pub fn check_now(world: &World) {
     if !world.within_a1() {
         return;
     }
@@ -50,7 +50,7 @@ pub fn look(world: &World) {
 }
 
 /// A node may have begun to believe: looks at what it names.
-pub fn look_at(world: &World, node: u64, state: &ReplicatedState, lease: &Lease) {
+pub fn check_lease(world: &World, node: u64, state: &ReplicatedState, lease: &Lease) {
     if world.within_a1() {
         misnamed(world, node, state, lease, &holders(world));
     }

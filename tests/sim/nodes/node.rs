@@ -85,7 +85,7 @@ impl ApplyListener for Ear {
         if let Err(text) = found {
             self.world.violation(text);
         }
-        leases::look_at(&self.world, self.id, state, &self.lease.lock());
+        leases::check_lease(&self.world, self.id, state, &self.lease.lock());
     }
 
     fn installed(&self, state: &ReplicatedState) {
@@ -193,7 +193,7 @@ async fn rounds(node: Handle) {
         if let Some(revision) = read_index(&node, ASK).await {
             let mut lease = node.lease.lock();
             lease.clock.record_read_index(sent, revision);
-            leases::look_at(&node.world, node.id, &node.consensus.state().read(), &lease);
+            leases::check_lease(&node.world, node.id, &node.consensus.state().read(), &lease);
         }
     }
 }

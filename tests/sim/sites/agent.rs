@@ -41,7 +41,7 @@ pub struct Agent {
     obeyed: (Epoch, u64),
     done: Option<(Epoch, SiteTask, SiteFact)>,
     /// The hearing of the last order whose gates were set.
-    pub hearing: Option<SubscriptionState>,
+    pub subscription_state: Option<SubscriptionState>,
     /// The fact that this hearing has ended with.
     pub heard: Option<SiteFact>,
     pub attached: Option<Epoch>,
@@ -63,8 +63,10 @@ impl Agent {
     pub fn news(&self) -> Vec<SiteFact> {
         let Some(order) = &self.order else { return Vec::new() };
         let done = self.done.as_ref().filter(|it| (it.0, &it.1) == (order.epoch, &order.task));
-        let heard =
-            self.heard.as_ref().filter(|_| self.hearing.as_ref() == Some(&order.subscription));
+        let heard = self
+            .heard
+            .as_ref()
+            .filter(|_| self.subscription_state.as_ref() == Some(&order.subscription));
         let stream = self.stream.as_ref().filter(|it| Some(*it) != order.stream.as_ref());
         let all =
             [done.map(|it| it.2.clone()), heard.cloned(), stream.cloned().map(SiteFact::Stream)];
@@ -121,11 +123,11 @@ impl World {
                 return;
             }
         }
-        let is_deaf =
-            order.subscription == SubscriptionState::Nothing && !self.leaves_out(Mutant::Pledge);
+        let is_deaf = order.subscription == SubscriptionState::Nothing
+            && !self.leaves_out(Mutant::StopApplying);
         let me = &mut self.sites[side];
-        if me.agent.hearing.as_ref() != Some(&order.subscription) {
-            me.agent.hearing = Some(order.subscription.clone());
+        if me.agent.subscription_state.as_ref() != Some(&order.subscription) {
+            me.agent.subscription_state = Some(order.subscription.clone());
             (me.agent.attached, me.agent.heard, me.agent.load) = (None, None, None);
         }
         me.listens &= !is_deaf;
@@ -183,7 +185,7 @@ impl World {
             }
             SiteTask::Close => SiteFact::Closed,
             SiteTask::PromiseDetach if !db.disk.is_whole => return None,
-            SiteTask::PromiseDetach => self.pledge(side, order),
+            SiteTask::PromiseDetach => self.promise_detach(side, order),
             SiteTask::Export { after } => self.export(side, after)?,
         };
         self.sites[side].db.sync();
@@ -201,15 +203,16 @@ impl World {
         }
     }
 
-    fn pledge(&mut self, side: PairSide, order: &SiteOrder) -> SiteFact {
-        if !self.leaves_out(Mutant::Pledge) {
+    fn promise_detach(&mut self, side: PairSide, order: &SiteOrder) -> SiteFact {
+        if !self.leaves_out(Mutant::StopApplying) {
             self.forget(side);
         }
         let db = &mut self.sites[side].db;
         db.lose_slots();
         db.commit(Record::Pledged);
-        let fact = SiteFact::DetachPromised { heard: db.disk.heard(), heartbeat: db.disk.beat };
-        self.check_pledge(side, order);
+        let fact =
+            SiteFact::DetachPromised { heard: db.disk.heard(), heartbeat: db.disk.site_heartbeat };
+        self.check_detach_promise(side, order);
         fact
     }
 
@@ -240,16 +243,20 @@ impl World {
     }
 
     /// One turn of the loop for beats.
-    pub fn beat(&mut self, side: PairSide, order: &SiteOrder) {
+    pub fn site_heartbeat(&mut self, side: PairSide, order: &SiteOrder) {
         let now = self.log.now;
         if !now.is_multiple_of(HEARTBEAT_INTERVAL_MS) {
             return;
         }
-        let early_ms = if self.leaves_out(Mutant::BeatInstant) { 1_000 } else { 0 };
+        let early_ms = if self.leaves_out(Mutant::HeartbeatTime) { 1_000 } else { 0 };
         let me = &mut self.sites[side];
-        let beat = SiteHeartbeat { boot: me.boot, at: HolderInstant((now + early_ms) * 1_000) };
-        me.db.commit(Record::Own(Change::Beat { beat, echo: me.db.disk.beat }));
-        let (agent, pulse) = (&mut me.agent, (me.db.disk.beat, me.db.disk.echo));
+        let site_heartbeat =
+            SiteHeartbeat { boot: me.boot, at: HolderInstant((now + early_ms) * 1_000) };
+        me.db.commit(Record::Own(Change::Heartbeat {
+            site_heartbeat,
+            echo: me.db.disk.site_heartbeat,
+        }));
+        let (agent, pulse) = (&mut me.agent, (me.db.disk.site_heartbeat, me.db.disk.echo));
         let hears = order.subscription != SubscriptionState::Nothing;
         let is_new = std::mem::replace(&mut agent.pulse, pulse).0 != pulse.0;
         if is_new || !hears {

@@ -33,7 +33,7 @@ pub struct Ledger {
     /// For each partition, the acknowledged writes that people have not given up.
     kept: [BTreeSet<WriteId>; PARTITIONS.len()],
     /// For each site, the writes that its export must name.
-    owed: [BTreeSet<WriteId>; 2],
+    required: [BTreeSet<WriteId>; 2],
     /// For each site, the instant before which its takeover may lose nothing.
     safe_before: [u64; 2],
     /// For each site, until when a waived proof excuses it.
@@ -80,7 +80,7 @@ impl World {
         self.ledger.writes[id].acked_at = self.log.now;
         let Write { side, part, .. } = self.ledger.writes[id];
         if self.is_excused(side) && self.ledger.is_unheard[side] {
-            self.ledger.owed[side].insert(id);
+            self.ledger.required[side].insert(id);
         } else {
             self.ledger.kept[part].insert(id);
         }
@@ -127,7 +127,7 @@ impl World {
                 before.inserted.difference(own).filter(|id| !is_theirs || !theirs.contains(id))
             {
                 self.ledger.kept[part].remove(id);
-                self.ledger.owed[side].remove(id);
+                self.ledger.required[side].remove(id);
             }
         }
         // The bound that people saw rested on a beat that this site may have lost now.
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// From the pledge on, what the heir lacks of the lost site's partitions is lost.
-    pub fn check_pledge(&mut self, heir: PairSide, order: &SiteOrder) {
+    pub fn check_detach_promise(&mut self, heir: PairSide, order: &SiteOrder) {
         let (lost, me) = (heir.other(), site(heir));
         self.ledger.is_unheard[lost] = true;
         for gate in order.gates.iter().filter(|it| it.owner.as_ref().is_none_or(|it| it.0 != me)) {
@@ -149,7 +149,7 @@ impl World {
                     ));
                 }
                 self.ledger.kept[part].remove(&id);
-                self.ledger.owed[lost].extend((write.side == lost).then_some(id));
+                self.ledger.required[lost].extend((write.side == lost).then_some(id));
                 self.count(if safe_before > 0 {
                     "lost within a bound"
                 } else {
@@ -165,7 +165,7 @@ impl World {
         };
         let is_missed =
             |id: &&WriteId| has(side, id) && !has(side.other(), id) && !exported.contains(id);
-        if let Some(id) = self.ledger.owed[side].iter().find(is_missed) {
+        if let Some(id) = self.ledger.required[side].iter().find(is_missed) {
             self.violated(format!("the export lacks write {id}: {:?}", self.ledger.writes[*id]));
         }
         self.count("exports");

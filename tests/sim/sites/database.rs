@@ -29,7 +29,7 @@ pub struct Rows {
 #[derive(Clone, Debug)]
 pub enum Change {
     Write { part: usize, id: WriteId },
-    Beat { beat: SiteHeartbeat, echo: Option<SiteHeartbeat> },
+    Heartbeat { site_heartbeat: SiteHeartbeat, echo: Option<SiteHeartbeat> },
     Barrier(Epoch),
     Load(Vec<(usize, Rows)>),
 }
@@ -77,7 +77,7 @@ pub struct Disk {
     pub position: u64,
     pub timeline: u32,
     /// The other site's row of `regent.beat`.
-    pub beat: Option<SiteHeartbeat>,
+    pub site_heartbeat: Option<SiteHeartbeat>,
     pub echo: Option<SiteHeartbeat>,
     pub barrier: Epoch,
 }
@@ -98,7 +98,9 @@ impl Disk {
             Record::Applied(change, position) => {
                 self.position = *position;
                 match change {
-                    Change::Beat { beat, echo } => (self.beat, self.echo) = (Some(*beat), *echo),
+                    Change::Heartbeat { site_heartbeat, echo } => {
+                        (self.site_heartbeat, self.echo) = (Some(*site_heartbeat), *echo)
+                    }
                     Change::Barrier(epoch) => self.barrier = *epoch,
                     _ => self.change_rows(change),
                 }
@@ -134,7 +136,7 @@ impl Disk {
                 self.rows[*part].updated = Some(*id);
             }
             Change::Load(rows) => self.load(rows),
-            Change::Beat { .. } | Change::Barrier(_) => {}
+            Change::Heartbeat { .. } | Change::Barrier(_) => {}
         }
     }
 

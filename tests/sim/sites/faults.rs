@@ -115,7 +115,7 @@ impl World {
                 return;
             }
 
-            _ if self.is_calm || open.asked.is_denied() => return,
+            _ if self.is_fault_free || open.asked.is_denied() => return,
             (TakeoverStage::Asked, 0..10) => VoteChoice::Yes,
             (TakeoverStage::Asked, 10..14) | (TakeoverStage::Fenced, 0) => VoteChoice::YesUnproven,
             (TakeoverStage::Asked, 14) => VoteChoice::No,

@@ -41,7 +41,7 @@ pub enum Mutant {
     /// The database obeys an order below the epoch that it has recorded.
     OrderEpoch,
     /// The surviving site goes on applying the lost one's changes.
-    Pledge,
+    StopApplying,
     /// A new primary goes on where the slot of the old one stands.
     TrailingSlot,
     /// A stream goes on at a server that has lost commits.
@@ -51,7 +51,7 @@ pub enum Mutant {
     /// The export leaves out the first transactions that the other site lacks.
     ExportPosition,
     /// A beat names an instant that has not come yet.
-    BeatInstant,
+    HeartbeatTime,
 }
 
 impl Mutant {
@@ -62,12 +62,12 @@ impl Mutant {
         (Self::LostBarrier, "no-barrier-at-open"),
         (Self::GatesAtStart, "no-gates-at-start"),
         (Self::OrderEpoch, "no-order-epoch"),
-        (Self::Pledge, "no-pledge"),
+        (Self::StopApplying, "no-pledge"),
         (Self::TrailingSlot, "no-trailing-slot"),
         (Self::History, "no-history-check"),
         (Self::RefillOrigin, "refill-without-origin"),
         (Self::ExportPosition, "late-export"),
-        (Self::BeatInstant, "early-beat"),
+        (Self::HeartbeatTime, "early-beat"),
     ];
 }
 

@@ -62,7 +62,7 @@ impl World {
     /// One turn of the loop for the stream.
     pub fn hear(&mut self, side: PairSide) {
         let agent = &self.sites[side].agent;
-        let fact = match agent.hearing.clone().filter(|_| agent.heard.is_none()) {
+        let fact = match agent.subscription_state.clone().filter(|_| agent.heard.is_none()) {
             None | Some(SubscriptionState::Nothing) => None,
             Some(SubscriptionState::From(source)) => self.listen(side, source.epoch),
             Some(SubscriptionState::Refill { id, source, values }) => self

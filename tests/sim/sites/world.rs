@@ -102,7 +102,7 @@ pub struct World {
     /// A snapshot of the state, for a restore.
     pub backup: Vec<u8>,
     /// Faults have stopped.
-    pub is_calm: bool,
+    pub is_fault_free: bool,
     pub stats: Stats,
     /// Each with the instant of its arrival, and its site.
     messages: Vec<(u64, PairSide, Message)>,
@@ -120,7 +120,7 @@ impl World {
             leader: PairDecider::default(),
             ledger: Ledger::default(),
             line_cut_until: 0,
-            is_calm: false,
+            is_fault_free: false,
             stats: Stats::new(),
             messages: Vec::new(),
         }
@@ -131,7 +131,7 @@ impl World {
             self.break_something();
             self.tick(true);
         }
-        self.is_calm = true;
+        self.is_fault_free = true;
         self.settle();
         if let Err(broken) = self.log.state.check_invariants() {
             self.violated(broken.to_string());
@@ -197,7 +197,7 @@ impl World {
             return self.open(side);
         }
         let Some(order) = me.agent.order.clone() else { return };
-        self.beat(side, &order);
+        self.site_heartbeat(side, &order);
         if self.random.chance(800) {
             self.obey(side, &order);
         }
@@ -220,7 +220,7 @@ impl World {
 
     /// Senders repeat a message until it has had its effect, so a late one is also a duplicate.
     fn send(&mut self, side: PairSide, message: Message) {
-        let delay_ms = match self.random.below(if self.is_calm { 80 } else { 100 }) {
+        let delay_ms = match self.random.below(if self.is_fault_free { 80 } else { 100 }) {
             0..60 => 0,
             60..80 => self.random.below(300),
             80..90 => self.random.below(5_000),

@@ -258,13 +258,13 @@ mod tests {
             (&shown["pause"], &shown["scheduled_switchover"]),
             (&json!(true), &json!({ "at": at, "from": "pg1" }))
         );
-        let wanted = json!({
+        let expected = json!({
             "name": "pg2", "role": "quorum_standby", "state": "running", "host": "pg2.example.org",
             "port": 5432, "api_url": "http://pg2.example.org:8008/patroni", "timeline": 3, "tags": {},
             "lag": 800, "receive_lag": 800, "replay_lag": 800,
             "lsn": "0/64", "pending_restart": true,
         });
-        assert_eq!(shown["members"][1], wanted);
+        assert_eq!(shown["members"][1], expected);
     }
 
     #[test]

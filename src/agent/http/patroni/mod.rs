@@ -128,10 +128,10 @@ mod tests {
     #[test]
     fn the_history_has_each_earlier_timeline_and_no_comment() {
         let file = "1\t0/3000158\tno recovery target specified\n\n# a note\n3\t1/10\tbefore noon\n";
-        let wanted = json!([
+        let expected = json!([
             [1, 0x300_0158, "no recovery target specified"],
             [3, 0x1_0000_0010_u64, "before noon"]
         ]);
-        assert_eq!(history_to_json(file), wanted);
+        assert_eq!(history_to_json(file), expected);
     }
 }

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_people_is_told_from_one_for_low_settings_and_the_latter_stays_told_of() {
+    fn an_operators_replay_pause_is_distinguished_from_one_caused_by_low_settings() {
         let too_low_settings =
             vec![SettingRequirement { setting: "max_connections", current: 100, required: 200 }];
         let fine = ConfigReview::default();

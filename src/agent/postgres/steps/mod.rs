@@ -254,7 +254,7 @@ impl StepExecutor {
             AgentStep::ShutReaders => self.disconnect_readers().await,
             AgentStep::Rest
             | AgentStep::Stuck(_)
-            | AgentStep::Pledge(_)
+            | AgentStep::StorePromise(_)
             | AgentStep::SendReceipt
             | AgentStep::NoteLead(_)
             | AgentStep::ConfirmSet(_)

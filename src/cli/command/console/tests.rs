@@ -128,7 +128,7 @@ async fn viewers_share_one_call_and_an_old_answer_hides_no_error() {
 }
 
 #[test]
-fn an_answer_that_risks_a_split_brain_needs_a_pledge() {
+fn an_approval_that_risks_split_brain_needs_a_confirmation() {
     let offered = |kind: &str, without_out, expects_proof| {
         let row = v1::Operation { kind: kind.into(), ..Default::default() };
         let all = approvals::answer_options(

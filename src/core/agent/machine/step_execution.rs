@@ -114,7 +114,7 @@ impl AgentMachine {
             let step = self.choose_step();
             let is_immediate = matches!(
                 step,
-                AgentStep::Pledge(_) | AgentStep::NoteLead(_) | AgentStep::ConfirmSet(_)
+                AgentStep::StorePromise(_) | AgentStep::NoteLead(_) | AgentStep::ConfirmSet(_)
             );
             self.dispatch_step(step);
             if !is_immediate || self.is_storing() {
@@ -173,12 +173,12 @@ impl AgentMachine {
             // A driver-managed server can lose its data after acknowledging a fence, so replace the
             // stored promise even if its position is lower. With a stale position, the instance
             // could be granted the primary role and then fail the promotion position check (N3).
-            AgentStep::Pledge(ref promise) if self.local.engine == EngineKind::Driver => {
+            AgentStep::StorePromise(ref promise) if self.local.engine == EngineKind::Driver => {
                 let promise = Some(promise.clone());
                 self.view.committed_fence_ack = None;
                 self.change_state(StateWriteReason::Promise(step), |state| state.promise = promise);
             }
-            AgentStep::Pledge(ref promise) => {
+            AgentStep::StorePromise(ref promise) => {
                 let promise = promise.clone();
                 self.change_state(StateWriteReason::Promise(step), |state| {
                     _ = state.record_promise(promise)

@@ -39,7 +39,7 @@ fn lead() -> DesiredRole {
     DesiredRole::Lead { set: SyncSet { epoch: EPOCH, revision: MARK, members, k: 1 } }
 }
 
-fn told(revision: u64, order: DesiredRole) -> Box<Instruction> {
+fn instructed(revision: u64, order: DesiredRole) -> Box<Instruction> {
     let revision = Revision(revision);
     Box::new(Instruction {
         read_at: (Incarnation { counter: 1, ..Incarnation::default() }, revision),
@@ -126,11 +126,11 @@ impl Bench {
     /// A primary that serves.
     fn serving() -> Self {
         let mut bench = Self::of_primary();
-        bench.on(AgentEvent::Instructed(told(10, lead())));
+        bench.on(AgentEvent::Instructed(instructed(10, lead())));
         bench.renew(1);
         bench.finish(StepResult::WillHaveNames(MARK));
         bench.finish(StepResult::StartedPrimary { after: 0 });
-        bench.look();
+        bench.poll();
         bench.finish(StepResult::HasSlots);
         bench.finish(StepResult::HasNames(MARK, String::new()));
         bench.finish(StepResult::Wrote(EPOCH));
@@ -191,7 +191,7 @@ impl Bench {
         self.end_step(Ok(done))
     }
 
-    fn look(&mut self) -> Vec<AgentEffect> {
+    fn poll(&mut self) -> Vec<AgentEffect> {
         let seen = Box::new(ServerSnapshot {
             in_recovery: false,
             position: Position::default(),
@@ -214,7 +214,7 @@ impl Bench {
 #[test]
 fn a_primary_starts_with_a_deadline_and_only_after_a_renewal_has_confirmed_its_grant() {
     let mut bench = Bench::of_primary();
-    let effects = bench.on(AgentEvent::Instructed(told(10, lead())));
+    let effects = bench.on(AgentEvent::Instructed(instructed(10, lead())));
     let carried = effects.iter().position(|it| matches!(it, AgentEffect::Carry(Some(_)))).unwrap();
     assert!(matches!(effects[carried + 1], AgentEffect::Granted(MARK)));
     assert_eq!(begun(&effects), [""; 0]);
@@ -232,12 +232,12 @@ fn a_primary_starts_with_a_deadline_and_only_after_a_renewal_has_confirmed_its_g
 pub(crate) fn each_renewal_extends_the_deadline_of_a_slow_promotion() {
     let mut bench =
         Bench::new(DataDirContents::Cluster { system_id: 1, generation: 1, is_standby: true });
-    bench.on(AgentEvent::Instructed(told(10, lead())));
+    bench.on(AgentEvent::Instructed(instructed(10, lead())));
     bench.renew(1);
     for _ in 0..9 {
         let seen = Box::new(ServerSnapshot { in_recovery: true, ..ServerSnapshot::default() });
-        let look = ProbeOutcome::Seen { polled_at: bench.facts.now, seen, foreign: Vec::new() };
-        bench.on(AgentEvent::Probed(look));
+        let poll = ProbeOutcome::Seen { polled_at: bench.facts.now, seen, foreign: Vec::new() };
+        bench.on(AgentEvent::Probed(poll));
         let done = match bench.machine.running_step().map(|(_, step)| step.clone()) {
             Some(AgentStep::Promote(_)) => break,
             Some(AgentStep::StartStandby(_)) => {
@@ -274,8 +274,11 @@ pub(crate) fn only_an_instance_on_which_no_proof_relies_clones_a_source_that_may
         clone_sources: vec![name("c")],
         ..Default::default()
     };
-    let free =
-        Instruction { is_sync_set_covered: true, settings: Some(settings), ..*told(10, lead()) };
+    let free = Instruction {
+        is_sync_set_covered: true,
+        settings: Some(settings),
+        ..*instructed(10, lead())
+    };
     let (member, mut witness) = (Instruction { sync_set: Some(set), ..free.clone() }, free.clone());
     witness.spec.policy = Policy::default_for(ReplicationMode::Lease);
     witness.spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
@@ -288,15 +291,15 @@ pub(crate) fn only_an_instance_on_which_no_proof_relies_clones_a_source_that_may
 pub(crate) fn a_fencer_is_replaced_in_the_restart_of_a_standby_unless_the_host_shuts_down() {
     let restart = Some((Revision(11), crate::role::MaintenanceKind::Restart { in_place: true }));
     let follow = || DesiredRole::Follow { upstream: name("b") };
-    for (order, maintenance_task, wanted) in
+    for (order, maintenance_task, expected) in
         [(follow(), restart, true), (follow(), None, false), (lead(), restart, false)]
     {
         let mut bench = Bench::of_primary();
         bench.on(AgentEvent::Instructed(Box::new(Instruction {
             maintenance_task,
-            ..*told(11, order)
+            ..*instructed(11, order)
         })));
-        assert_eq!(bench.machine.may_replace_fencer(), wanted);
+        assert_eq!(bench.machine.may_replace_fencer(), expected);
         bench.on(AgentEvent::HostStops);
         assert!(!bench.machine.may_replace_fencer());
     }
@@ -306,7 +309,7 @@ pub(crate) fn a_fencer_is_replaced_in_the_restart_of_a_standby_unless_the_host_s
 fn a_fencer_is_replaced_although_the_turn_of_its_restart_has_ended_during_the_stop() {
     let mut bench =
         Bench::new(DataDirContents::Cluster { system_id: 1, generation: 1, is_standby: true });
-    let follows = told(11, DesiredRole::Follow { upstream: name("b") });
+    let follows = instructed(11, DesiredRole::Follow { upstream: name("b") });
     let maintenance_task =
         Some((Revision(11), crate::role::MaintenanceKind::Restart { in_place: false }));
     bench.machine.local.record_standby_started(0, Some(name("b")));
@@ -321,7 +324,7 @@ fn a_fencer_is_replaced_although_the_turn_of_its_restart_has_ended_during_the_st
 #[test]
 fn a_start_that_is_refused_again_and_again_is_a_condition_until_one_succeeds() {
     let mut bench = Bench::of_primary();
-    bench.on(AgentEvent::Instructed(told(10, lead())));
+    bench.on(AgentEvent::Instructed(instructed(10, lead())));
     bench.renew(1);
     bench.finish(StepResult::WillHaveNames(MARK));
     let conditions = |bench: &Bench| -> Vec<_> {
@@ -348,7 +351,7 @@ fn a_start_that_is_refused_again_and_again_is_a_condition_until_one_succeeds() {
 #[test]
 fn facts_that_were_read_for_another_grant_give_no_right() {
     let mut bench = Bench::serving();
-    let mut later = told(11, lead());
+    let mut later = instructed(11, lead());
     later.lease_revision = Revision(11);
     assert_eq!(begun(&bench.on(AgentEvent::Instructed(later))), ["closing to clients"]);
 }
@@ -391,9 +394,9 @@ fn only_the_newest_receipt_of_the_present_fencer_says_when_the_server_ended() {
 }
 
 #[test]
-fn no_receipt_leaves_before_its_pledge_is_on_disk() {
+fn no_fence_acknowledgement_is_sent_before_its_promise_is_on_disk() {
     let mut bench = Bench::of_primary();
-    bench.on(AgentEvent::Instructed(told(12, DesiredRole::Stop { fence: Revision(12) })));
+    bench.on(AgentEvent::Instructed(instructed(12, DesiredRole::Stop { fence: Revision(12) })));
     bench.is_disk_full = true;
     let asks = |effects: Vec<AgentEffect>| {
         effects.iter().filter(|it| matches!(it, AgentEffect::Ask(..))).count()
@@ -412,7 +415,7 @@ fn a_directive_that_cannot_be_stored_waits_but_ends_the_primary_at_once() {
     bench.is_disk_full = true;
     let stop = DesiredRole::Stop { fence: Revision(12) };
     assert_eq!(
-        begun(&bench.on(AgentEvent::Instructed(told(12, stop.clone())))),
+        begun(&bench.on(AgentEvent::Instructed(instructed(12, stop.clone())))),
         ["killing the server"]
     );
     assert!(bench.machine.is_assigned_primary() && bench.machine.agent_state().latched);
@@ -425,7 +428,7 @@ fn a_directive_that_cannot_be_stored_waits_but_ends_the_primary_at_once() {
 fn a_full_disk_does_not_keep_a_primary_from_shutting_its_clients_out() {
     let mut bench = Bench::serving();
     bench.is_disk_full = true;
-    bench.on(AgentEvent::Instructed(told(11, lead())));
+    bench.on(AgentEvent::Instructed(instructed(11, lead())));
     assert_eq!(begun(&bench.pass(600)), ["closing to clients"]);
 }
 
@@ -433,9 +436,9 @@ fn a_full_disk_does_not_keep_a_primary_from_shutting_its_clients_out() {
 fn an_instruction_that_waited_for_the_disk_does_not_undo_a_later_one() {
     let mut bench = Bench::serving();
     bench.is_disk_full = true;
-    bench.on(AgentEvent::Instructed(told(11, lead())));
+    bench.on(AgentEvent::Instructed(instructed(11, lead())));
     bench.is_disk_full = false;
-    let mut later = told(11, lead());
+    let mut later = instructed(11, lead());
     later.paused = Some(Revision(12));
     bench.on(AgentEvent::Instructed(later));
     bench.pass(100);
@@ -466,9 +469,9 @@ fn a_refused_renewal_is_stored_first_and_no_certificate_counts_after_it() {
 fn the_result_of_an_aborted_step_is_not_taken_for_that_of_its_successor() {
     let mut bench = Bench::new(DataDirContents::Empty);
     let follow = || DesiredRole::Follow { upstream: name("b") };
-    bench.on(AgentEvent::Instructed(told(10, follow())));
+    bench.on(AgentEvent::Instructed(instructed(10, follow())));
     let (aborted, _) = bench.machine.running_step().unwrap();
-    assert_eq!(begun(&bench.on(AgentEvent::Instructed(told(11, follow())))), [""; 0]);
+    assert_eq!(begun(&bench.on(AgentEvent::Instructed(instructed(11, follow())))), [""; 0]);
     assert_eq!(
         begun(&bench.on(AgentEvent::Inspected(DataDirContents::Empty))),
         ["cloning the database of b"]
@@ -480,7 +483,7 @@ fn the_result_of_an_aborted_step_is_not_taken_for_that_of_its_successor() {
 #[test]
 fn the_pause_after_a_failed_clone_doubles_up_to_about_a_minute() {
     let mut bench = Bench::new(DataDirContents::Empty);
-    bench.on(AgentEvent::Instructed(told(10, DesiredRole::Follow { upstream: name("b") })));
+    bench.on(AgentEvent::Instructed(instructed(10, DesiredRole::Follow { upstream: name("b") })));
     for ms in [250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000, 64_000] {
         bench.end_step(Err("refused".into()));
         bench.on(AgentEvent::Inspected(DataDirContents::Empty));
@@ -493,10 +496,10 @@ fn the_pause_after_a_failed_clone_doubles_up_to_about_a_minute() {
 fn a_drill_causes_its_fault_once_and_not_from_the_first_instruction() {
     let mut bench = Bench::of_primary();
     let mut kills = |at, id| {
-        let mut told = told(at, DesiredRole::Wait);
-        told.drill_fault = Some((Revision(id), DrillFault::Kill));
+        let mut instructed = instructed(at, DesiredRole::Wait);
+        instructed.drill_fault = Some((Revision(id), DrillFault::Kill));
         bench
-            .on(AgentEvent::Instructed(told))
+            .on(AgentEvent::Instructed(instructed))
             .iter()
             .any(|it| matches!(it, AgentEffect::KillPostmaster))
     };
@@ -506,7 +509,7 @@ fn a_drill_causes_its_fault_once_and_not_from_the_first_instruction() {
 #[test]
 fn a_paused_primary_that_stops_with_its_host_leaves_after_a_renewal_without_the_pause() {
     let (mut bench, pause) = (Bench::serving(), Some(Revision(11)));
-    let mut paused = told(10, lead());
+    let mut paused = instructed(10, lead());
     (paused.read_at.1, paused.paused, paused.spec.policy.mode) =
         (Revision(11), pause, crate::spec::ReplicationMode::Lease);
     bench.on(AgentEvent::Instructed(paused));
@@ -529,7 +532,7 @@ fn a_paused_primary_that_stops_with_its_host_leaves_after_a_renewal_without_the_
 #[test]
 fn renewals_carry_a_report_before_a_receipt_can_lead_to_a_grant() {
     let mut bench = Bench::of_primary();
-    bench.on(AgentEvent::Instructed(told(12, DesiredRole::Stop { fence: Revision(12) })));
+    bench.on(AgentEvent::Instructed(instructed(12, DesiredRole::Stop { fence: Revision(12) })));
     let effects = bench.finish(StepResult::ClosedOnDisk);
     assert!(effects.iter().any(|it| matches!(it, AgentEffect::Carry(Some(_)))), "{effects:?}");
 }

@@ -94,7 +94,7 @@ fn is_detached(instance: &InstanceSnapshot) -> bool {
 
 /// Returns the step that stores and sends a detached standby's fence acknowledgement.
 fn standby_promise(fence: Revision, proof: FenceAckKind, position: Option<Position>) -> AgentStep {
-    AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
+    AgentStep::StorePromise(FencePromise { fence, proof, position, is_proven: true })
 }
 
 /// Returns the next step for a detached standby that must fetch missing WAL from the standby
@@ -180,7 +180,7 @@ pub(super) fn step_to_stop_primary(
         Some(promise)
             if instance.position > promise.position && promise.proof == FenceAckKind::Stopped =>
         {
-            AgentStep::Pledge(FencePromise {
+            AgentStep::StorePromise(FencePromise {
                 fence,
                 proof: FenceAckKind::Stopped,
                 position: instance.position,
@@ -197,7 +197,7 @@ pub(super) fn step_to_stop_primary(
             let has_resigned =
                 is_switchover && instance.was_shut_down_cleanly && instance.position.is_some();
             let proof = if has_resigned { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
-            AgentStep::Pledge(FencePromise {
+            AgentStep::StorePromise(FencePromise {
                 fence,
                 proof,
                 position: instance.position,

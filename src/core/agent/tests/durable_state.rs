@@ -26,8 +26,8 @@ fn an_attempt_whose_answer_was_lost_is_made_again_under_its_nonce() {
 }
 
 #[test]
-fn a_lower_directive_is_refused_and_a_higher_one_frees_a_pledge() {
-    let mut agent_state = told(5, 9, DesiredRole::Stop { fence: Revision(9) });
+fn an_older_directive_is_refused_and_a_newer_one_releases_the_fence_promise() {
+    let mut agent_state = instructed(5, 9, DesiredRole::Stop { fence: Revision(9) });
     let promise = FencePromise {
         fence: Revision(9),
         proof: FenceAckKind::Stopped,
@@ -88,7 +88,7 @@ fn a_refusal_latches_over_restarts_until_a_renewal_of_the_same_grant_is_in_the_l
     assert!(!agent_state.allows_failsafe_mode());
     agent_state.record_renewal_committed();
     assert!(agent_state.allows_failsafe_mode(), "no fence was open there");
-    let mut fenced = told(5, 9, DesiredRole::Stop { fence: Revision(9) });
+    let mut fenced = instructed(5, 9, DesiredRole::Stop { fence: Revision(9) });
     fenced.record_renewal_committed();
     assert!(fenced.latched, "a fence is over when it is told to lead again");
 }

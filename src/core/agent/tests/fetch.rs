@@ -13,7 +13,7 @@ fn a_candidate_that_is_granted_during_its_fetch_detaches_before_it_is_promoted()
 fn a_recruit_with_wal_that_the_other_one_lacks_gets_no_stream_from_it() {
     let (fence, from) = (Revision(9), name("b"));
     let mut agent_state =
-        told(5, 10, DesiredRole::Fetch { fence, from: from.clone(), upto: at(3, 50) });
+        instructed(5, 10, DesiredRole::Fetch { fence, from: from.clone(), upto: at(3, 50) });
     let position = Some(at(2, 100));
     agent_state.record_promise(FencePromise {
         fence,

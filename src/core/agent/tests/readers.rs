@@ -90,12 +90,12 @@ fn a_primary_that_is_shut_for_long_for_want_of_a_right_leaves_its_address() {
 /// A standby that was started anew had five records of an old primary that was cut off, and let readers in
 /// to them in the moment in which it was told to follow the new one (simulator, cuts, seed 40285).
 #[test]
-fn a_stream_that_a_standby_was_just_told_to_leave_lets_no_readers_in() {
+fn a_standby_admits_no_readers_while_it_streams_from_its_former_upstream() {
     let now = ClockReading::at_us(1);
     let instances_by_address = [("a:1", "a"), ("b:1", "b")];
     let instances_by_address =
         instances_by_address.map(|(at, who)| (at.to_owned(), name(who))).into();
-    let told = LogView { instances_by_address, ..LogView::default() };
+    let log_view = LogView { instances_by_address, ..LogView::default() };
     let mut local = LocalInstanceState::new(name("e"));
     local.record_server_started(0);
     local.data = DataDirState::Present(StartupRole::Standby(Some(name("a"))));
@@ -118,6 +118,6 @@ fn a_stream_that_a_standby_was_just_told_to_leave_lets_no_readers_in() {
             disk_free_bytes: 0,
         };
         local.record_poll(now, seen, now);
-        assert_eq!(local.snapshot(&told, now).is_streaming, streams, "{address}");
+        assert_eq!(local.snapshot(&log_view, now).is_streaming, streams, "{address}");
     }
 }

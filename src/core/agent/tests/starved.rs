@@ -3,7 +3,7 @@
 
 use super::*;
 
-const LOOK_MS: u64 = 100;
+const POLL_MS: u64 = 100;
 
 /// What the upstream does.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -31,8 +31,8 @@ impl Standby {
         Self { local, now_ms: 0, backlog_bytes: 0 }
     }
 
-    fn look(&mut self) -> ClockReading {
-        self.now_ms += LOOK_MS;
+    fn poll(&mut self) -> ClockReading {
+        self.now_ms += POLL_MS;
         self.backlog_bytes = self.backlog_bytes.saturating_sub(1);
         let seen = ServerSnapshot {
             in_recovery: true,
@@ -56,10 +56,10 @@ impl Standby {
         agent_state.accept_directive(&Directive { epoch: epoch(7), revision: Revision(9), order });
         let upstream_answers = matches!(upstream, Upstream::Starting | Upstream::Primary);
         let is_primary = matches!(upstream, Upstream::Primary | Upstream::Far);
-        let told = LogView { is_start_accepted: true, upstream_answers, ..LogView::default() };
-        (0..ms / LOOK_MS).any(|_| {
-            let now = self.look();
-            let step = next_step(&agent_state, &self.local.snapshot(&told, now));
+        let log_view = LogView { is_start_accepted: true, upstream_answers, ..LogView::default() };
+        (0..ms / POLL_MS).any(|_| {
+            let now = self.poll();
+            let step = next_step(&agent_state, &self.local.snapshot(&log_view, now));
             self.local.record_step_begun(&step);
             match &step {
                 AgentStep::Follow(name) if is_primary => {
@@ -95,7 +95,7 @@ fn the_time_in_which_the_upstream_could_not_serve_does_not_count() {
 
 #[test]
 fn a_standby_that_still_replays_is_not_killed() {
-    let mut standby = Standby { backlog_bytes: 60_000 / LOOK_MS, ..Standby::new() };
+    let mut standby = Standby { backlog_bytes: 60_000 / POLL_MS, ..Standby::new() };
     assert!(!standby.is_killed_within(62_000, Upstream::Primary));
     assert!(standby.is_killed_within(3_000, Upstream::Primary));
 }
@@ -109,7 +109,7 @@ fn a_standby_far_from_its_primary_is_compared_too() {
 fn a_report_separates_wal_that_has_not_arrived_from_wal_that_is_not_replayed() {
     let mut standby = Standby::new();
     (standby.backlog_bytes, standby.local.upstream_wal_end) = (301, Lsn(15_000));
-    let now = standby.look();
+    let now = standby.poll();
     let seen = standby.local.observation(&LogView::default(), &AgentState::default(), now);
     assert_eq!((seen.replay_lag_bytes, seen.unreceived_bytes), (300, 5_000));
     assert_eq!(standby.local.lag_bytes(), 5_300);

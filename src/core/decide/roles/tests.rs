@@ -2,7 +2,6 @@
 //! in each case. The tests use the real state machine.
 #![allow(clippy::unwrap_used)]
 
-mod abroad;
 mod alerts;
 mod answers;
 mod approvals;
@@ -11,8 +10,8 @@ mod asking;
 mod barred;
 mod bench;
 mod calls;
-mod calm;
 mod causes;
+mod cross_region;
 mod cutovers;
 mod disasters;
 mod doctor;
@@ -24,6 +23,7 @@ mod former;
 mod futile;
 mod goals;
 mod held_routes;
+mod idle_service;
 mod impaired;
 mod last_copy;
 mod lives;

@@ -22,7 +22,7 @@ fn at(ms: u64) -> ClockReading {
 }
 
 /// Looks at `seen`, said at this moment.
-fn look(judge: &mut FitnessTracker, seen: &Observation, ms: u64) -> bool {
+fn poll(judge: &mut FitnessTracker, seen: &Observation, ms: u64) -> bool {
     let fact = InstanceFact {
         observation: seen.clone(),
         received_at: at(ms),
@@ -41,24 +41,24 @@ fn out() -> FitnessTracker {
 /// One that takes reads, at 1,000 ms.
 fn counted() -> FitnessTracker {
     let mut judge = out();
-    assert!(!look(&mut judge, &standby(0), 0));
-    assert!(look(&mut judge, &standby(0), 1_000));
+    assert!(!poll(&mut judge, &standby(0), 0));
+    assert!(poll(&mut judge, &standby(0), 1_000));
     judge
 }
 
 #[test]
 fn a_standby_that_is_well_for_a_while_takes_reads() {
     let mut judge = out();
-    assert!(!look(&mut judge, &standby(0), 0));
-    assert!(!look(&mut judge, &standby(0), 999));
-    assert!(look(&mut judge, &standby(0), 1_000));
+    assert!(!poll(&mut judge, &standby(0), 0));
+    assert!(!poll(&mut judge, &standby(0), 999));
+    assert!(poll(&mut judge, &standby(0), 1_000));
     assert_eq!(judge.fitness().unwrap().check, ":8008");
     // One fault in between begins the wait anew.
     let mut judge = out();
-    look(&mut judge, &standby(0), 0);
-    look(&mut judge, &standby(MAX_READ_LAG_BYTES), 500);
-    assert!(!look(&mut judge, &standby(0), 1_400));
-    assert!(look(&mut judge, &standby(0), 2_400));
+    poll(&mut judge, &standby(0), 0);
+    poll(&mut judge, &standby(MAX_READ_LAG_BYTES), 500);
+    assert!(!poll(&mut judge, &standby(0), 1_400));
+    assert!(poll(&mut judge, &standby(0), 2_400));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn what_is_no_standby_is_out_at_once_and_what_may_pass_only_if_it_lasts() {
         ServerRunState::Rebuilding,
     ] {
         let seen = Observation { run_state, ..standby(0) };
-        assert!(!look(&mut counted(), &seen, 1_001), "{run_state:?}");
+        assert!(!poll(&mut counted(), &seen, 1_001), "{run_state:?}");
     }
     let silent = Observation { receiver: None, ..standby(0) };
     let failed = LoginProbeResult::Failed { since_ms: 9_000, reason: "no".into() };
@@ -79,12 +79,12 @@ fn what_is_no_standby_is_out_at_once_and_what_may_pass_only_if_it_lasts() {
         [standby(MAX_READ_LAG_BYTES + 1), silent, Observation { probe: failed, ..standby(0) }];
     for seen in &poor {
         let mut judge = counted();
-        assert!(look(&mut judge, seen, 2_000) && look(&mut judge, seen, 3_999));
-        assert!(!look(&mut judge, seen, 4_000), "{seen:?}");
+        assert!(poll(&mut judge, seen, 2_000) && poll(&mut judge, seen, 3_999));
+        assert!(!poll(&mut judge, seen, 4_000), "{seen:?}");
         // A moment without it, and the wait is begun anew.
         let mut judge = counted();
-        assert!(look(&mut judge, seen, 2_000) && look(&mut judge, &standby(0), 3_000));
-        assert!(look(&mut judge, seen, 4_500), "{seen:?}");
+        assert!(poll(&mut judge, seen, 2_000) && poll(&mut judge, &standby(0), 3_000));
+        assert!(poll(&mut judge, seen, 4_500), "{seen:?}");
     }
 }
 
@@ -95,17 +95,17 @@ fn a_standby_that_replays_nothing_is_out_at_once_and_back_when_it_does() {
     let paused = InstanceCondition::new(ConditionKind::ReplayPaused, 0, detail);
     let paused = Observation { conditions: vec![paused], ..standby(0) };
     let mut judge = counted();
-    assert!(!look(&mut judge, &paused, 1_001));
-    assert!(!look(&mut judge, &standby(0), 2_000) && look(&mut judge, &standby(0), 3_000));
+    assert!(!poll(&mut judge, &paused, 1_001));
+    assert!(!poll(&mut judge, &standby(0), 2_000) && poll(&mut judge, &standby(0), 3_000));
 }
 
 #[test]
 fn a_lag_between_the_bounds_changes_nothing() {
     let between = standby(READMIT_LAG_BYTES + 1);
     let mut judge = counted();
-    assert!((1_000..20_000).step_by(500).all(|ms| look(&mut judge, &between, ms)));
+    assert!((1_000..20_000).step_by(500).all(|ms| poll(&mut judge, &between, ms)));
     let mut judge = out();
-    assert!((0..20_000).step_by(500).all(|ms| !look(&mut judge, &between, ms)));
+    assert!((0..20_000).step_by(500).all(|ms| !poll(&mut judge, &between, ms)));
 }
 
 #[test]
@@ -129,28 +129,28 @@ fn what_is_not_known_any_more_stays_as_it_was() {
     assert!(judge.fitness().unwrap().reads);
     // A new leader goes on from what was said before it.
     let mut next = FitnessTracker::resume(judge.fitness().cloned());
-    assert!(look(&mut next, &standby(0), 50_000));
+    assert!(poll(&mut next, &standby(0), 50_000));
 }
 
 /// A leader that was started a moment ago must not judge early: nodes that know more believe its
 /// word.
 #[test]
-fn of_whom_nobody_has_said_anything_the_first_plain_look_is_believed_and_nothing_before_it() {
+fn a_new_instance_has_no_fitness_until_its_first_conclusive_observation() {
     let silent = Observation { receiver: None, ..standby(0) };
     let mut judge = FitnessTracker::default();
     assert!(!judge.update(None, None, at(0)) && judge.fitness().is_none());
-    assert!(!look(&mut judge, &silent, 0) && judge.fitness().is_none());
-    assert!(!look(&mut judge, &silent, 1_999) && judge.fitness().is_none());
+    assert!(!poll(&mut judge, &silent, 0) && judge.fitness().is_none());
+    assert!(!poll(&mut judge, &silent, 1_999) && judge.fitness().is_none());
     let mut same = judge.clone();
-    assert!(look(&mut same, &standby(0), 1_999));
-    assert!(!look(&mut judge, &silent, 2_000) && judge.fitness().is_some());
+    assert!(poll(&mut same, &standby(0), 1_999));
+    assert!(!poll(&mut judge, &silent, 2_000) && judge.fitness().is_some());
     let mut judge = FitnessTracker::default();
     let down = Observation { run_state: ServerRunState::Down, ..standby(0) };
-    assert!(!look(&mut judge, &down, 0) && judge.fitness().is_some());
+    assert!(!poll(&mut judge, &down, 0) && judge.fitness().is_some());
 }
 
 #[test]
-fn a_lag_is_told_in_powers_of_two_so_that_few_of_its_changes_are_news() {
+fn lag_is_reported_in_powers_of_two_so_that_few_changes_cause_updates() {
     let mut judge = counted();
     let mut news = 0;
     for lag in (0..10_000_000_u64).step_by(1_000) {
@@ -191,14 +191,14 @@ fn a_stream_that_brings_nothing_for_long_is_none() {
     let mut judge = counted();
     let receiver = Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 9_000 });
     let silent = Observation { receiver, ..standby(0) };
-    assert!(look(&mut judge, &silent, 2_000));
-    assert!(!look(&mut judge, &silent, 4_000));
+    assert!(poll(&mut judge, &silent, 2_000));
+    assert!(!poll(&mut judge, &silent, 4_000));
 }
 
 #[test]
 fn wal_that_the_upstream_has_only_announced_counts_as_lag() {
     let mut judge = counted();
     let behind = Observation { unreceived_bytes: 10 << 20, ..standby(10 << 20) };
-    look(&mut judge, &behind, 2_000);
-    assert!(!look(&mut judge, &behind, 4_000));
+    poll(&mut judge, &behind, 2_000);
+    assert!(!poll(&mut judge, &behind, 4_000));
 }

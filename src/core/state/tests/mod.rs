@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod formats;
+mod maintenance_words;
 mod model;
 mod poison;
 pub(super) mod replay;
@@ -10,7 +11,6 @@ mod role_model;
 mod role_words;
 mod script;
 mod speed;
-mod upkeep_words;
 
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
@@ -59,8 +59,8 @@ impl Bench {
         self.run_as(None, command)
     }
 
-    fn run_as(&mut self, lane: Option<(u64, u64)>, command: StateCommand) -> AppliedEntry {
-        let request = lane.map(|(client, serial)| IdempotencyKey {
+    fn run_as(&mut self, slot: Option<(u64, u64)>, command: StateCommand) -> AppliedEntry {
+        let request = slot.map(|(client, serial)| IdempotencyKey {
             client: ClientId(client),
             serial: Serial(serial),
         });

@@ -265,11 +265,11 @@ fn command_of(state: &ReplicatedState, step: &Step) -> Option<StateCommand> {
     })
 }
 
-/// The entry a step makes of the present state. `lane`: some commands are sent twice.
-fn log_entry(state: &ReplicatedState, step: &Step, lane: Option<(u64, u64)>, owner: u8) -> Logged {
+/// The entry a step makes of the present state. `slot`: some commands are sent twice.
+fn log_entry(state: &ReplicatedState, step: &Step, slot: Option<(u64, u64)>, owner: u8) -> Logged {
     // Two owners, so that some commands use another's session.
     let by = Principal::new(AccessRole::Client, format!("c{}", owner / 200));
-    let request = lane.map(|(client, serial)| IdempotencyKey {
+    let request = slot.map(|(client, serial)| IdempotencyKey {
         client: ClientId(client),
         serial: Serial(serial),
     });
@@ -366,9 +366,9 @@ fn history(steps: &[(Step, u8)]) -> Vec<Logged> {
     let mut log = Vec::new();
     let mut watcher = Watcher::default();
     for (at, (step, dice)) in steps.iter().enumerate() {
-        let lane = (dice % 3 == 0).then_some((u64::from(dice % 4), at as u64 + 1));
-        let logged = log_entry(&bench.state, step, lane, *dice);
-        let twice = lane.is_some() && dice % 2 == 0;
+        let slot = (dice % 3 == 0).then_some((u64::from(dice % 4), at as u64 + 1));
+        let logged = log_entry(&bench.state, step, slot, *dice);
+        let twice = slot.is_some() && dice % 2 == 0;
         for _ in 0..if twice { 2 } else { 1 } {
             let before = bench.state.clone();
             let applied = feed(&mut bench.state, &logged);

@@ -408,8 +408,8 @@ fn check_grants(
             let must = FailoverEvidence::of(before, name, None).unwrap().max_loss(candidate);
             assert!(operation.loss.ms >= must.ms, "S7: {:?} {must:?}", operation.loss);
         }
-        let told = &role.instances[candidate].directive.order;
-        assert!(matches!(told, DesiredRole::Lead { .. }), "{told}");
+        let directed = &role.instances[candidate].directive.order;
+        assert!(matches!(directed, DesiredRole::Lead { .. }), "{directed}");
     }
 }
 

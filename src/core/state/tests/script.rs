@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::{role_words, upkeep_words, *};
+use super::{maintenance_words, role_words, *};
 use crate::authz::Permission;
 use crate::command::{
     ClusterCommand, ElectionCommand, ExpiredSession, RefusedAttempt, Renewal, ServiceCommand,
@@ -198,8 +198,8 @@ fn step(bench: &mut Bench, line: &str) -> String {
         _ => {
             let mut command =
                 role_words::command(verb, &mut words).unwrap_or_else(|| command(verb, &mut words));
-            let lane = words.options.get("lane").map(|lane| {
-                let (client, serial) = lane.split_once(':').unwrap();
+            let slot = words.options.get("lane").map(|slot| {
+                let (client, serial) = slot.split_once(':').unwrap();
                 (client.parse().unwrap(), serial.parse().unwrap())
             });
             let by = words.option("by").split_once('/');
@@ -208,7 +208,7 @@ fn step(bench: &mut Bench, line: &str) -> String {
             let by = by.or_else(|| role_words::sender(&command));
             bench.by = by.unwrap_or_else(|| usual.clone());
             role_words::on_newest(&bench.state, &bench.by, &mut command);
-            let applied = bench.run_as(lane, command);
+            let applied = bench.run_as(slot, command);
             bench.by = usual;
             applied
         }
@@ -220,7 +220,7 @@ fn step(bench: &mut Bench, line: &str) -> String {
 fn command(verb: &str, words: &mut Words<'_>) -> StateCommand {
     let session = |words: &mut Words<'_>| SessionId(words.number());
     let nonce = |words: &mut Words<'_>| Nonce(words.number());
-    if let Some(command) = upkeep_words::command(verb, words) {
+    if let Some(command) = maintenance_words::command(verb, words) {
         return command;
     }
     match verb {
@@ -448,7 +448,7 @@ fn render(applied: &AppliedEntry) -> String {
             RowChange::Pair(row) => writeln!(out, "pair {}", row.spec.name),
             RowChange::Drill(name, row) => writeln!(out, "drill of {name}: {}", row.stage.as_str()),
             RowChange::Maintenance(name, row) => {
-                write!(out, "{}", upkeep_words::row(name, row.as_deref()))
+                write!(out, "{}", maintenance_words::row(name, row.as_deref()))
             }
             RowChange::Cluster => writeln!(out, "  cluster"),
             RowChange::Incarnation => writeln!(out, "  incarnation"),

@@ -44,8 +44,8 @@ fn foreign(findings: &TimelineFindings) -> Vec<u32> {
 }
 
 /// The findings after successive surveys, each of one list by one primary.
-fn surveyed(surveys: &[(&str, &LiveCluster)]) -> TimelineFindings {
-    surveys.iter().fold(TimelineFindings::new(), |mut known, (list, live)| {
+fn surveyed(scans: &[(&str, &LiveCluster)]) -> TimelineFindings {
+    scans.iter().fold(TimelineFindings::new(), |mut known, (list, live)| {
         known.extend(catalog(list).new_findings(live, &known, &BTreeSet::new()));
         known
     })
@@ -143,8 +143,8 @@ fn a_restore_refuses_a_foreign_timeline_also_after_it_is_acknowledged() {
     let (text, three) = (format!("{FAILOVER}\n{COPY}"), live(3, "1 0/5000100"));
     let refusal = |to_s: u64, findings: &TimelineFindings| {
         let (to, history) = (Some(WallMs(to_s * 1_000)), "4".parse().ok());
-        let wanted = RestoreTargetSpec { to, history, ..RestoreTargetSpec::default() };
-        reject_foreign_timelines(&mut find(&text, wanted, None).expect("a route"), findings).err()
+        let desired = RestoreTargetSpec { to, history, ..RestoreTargetSpec::default() };
+        reject_foreign_timelines(&mut find(&text, desired, None).expect("a route"), findings).err()
     };
     let mut findings = surveyed(&[(&text, &three)]);
     assert!(refusal(625, &findings).is_some_and(|why| why.contains("timeline 4")));
@@ -166,14 +166,14 @@ fn a_lower_timeline_is_foreign_only_if_it_appears_after_a_higher_one_of_the_serv
     assert_eq!(foreign(&surveyed(&[(&own, &six), (&both, &six)])), [4]);
     assert_eq!(foreign(&surveyed(&[(&own, &six), (&both, &eight)])), [4], "after a role change");
 
-    for (surveys, why) in [
+    for (scans, why) in [
         (&[(&*both, &six), (&both, &six)][..], "an earlier release has abandoned it"),
         (&[(FAILOVER, &three), (&both, &six), (&both, &eight)], "a failover has abandoned it"),
         (&[(FAILOVER, &six), (&both, &six)], "the archive was behind"),
         (&[("", &six), (&both, &six)], "the repository was not mounted"),
         (&[(&partial, &six), (&both, &six)], "a repository was unreadable"),
     ] {
-        assert_eq!(foreign(&surveyed(surveys)), [0; 0], "{why}");
+        assert_eq!(foreign(&surveyed(scans)), [0; 0], "{why}");
     }
     let kept = catalog(&both).new_findings(&six, &surveyed(&[(&own, &six)]), &[4].into());
     assert_eq!(foreign(&kept), [0; 0], "the kept data was archived late");

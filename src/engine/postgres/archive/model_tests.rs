@@ -247,11 +247,11 @@ impl World {
     /// Replays as the feed and PostgreSQL do. `Err`: a refusal.
     fn restore(&self, to: Option<u64>, has_live: bool) -> Result<(Data, RestoreRoute), String> {
         let (live, mut files) = (has_live.then(|| self.data.live()), Files(self, has_live));
-        let (catalog, wanted) = (
+        let (catalog, desired) = (
             self.catalog(),
             RestoreTargetSpec { to: to.map(WallMs), ..RestoreTargetSpec::default() },
         );
-        let route = futures::executor::block_on(catalog.route(wanted, live.as_ref(), &mut files));
+        let route = futures::executor::block_on(catalog.route(desired, live.as_ref(), &mut files));
         let route = route.map_err(|why| why.join("; "))?;
         let mut copy = self.backups[&route.backup.id].clone();
         for number in route.segments.0 + 1.. {

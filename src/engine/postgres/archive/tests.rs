@@ -61,10 +61,10 @@ pub(super) fn catalog(text: &str) -> ArchiveCatalog {
 
 pub(super) fn find(
     text: &str,
-    wanted: RestoreTargetSpec<'_>,
+    desired: RestoreTargetSpec<'_>,
     live: Option<&LiveCluster>,
 ) -> Result<RestoreRoute, String> {
-    let found = futures::executor::block_on(catalog(text).route(wanted, live, &mut Listed(text)));
+    let found = futures::executor::block_on(catalog(text).route(desired, live, &mut Listed(text)));
     found.map_err(|lines| lines.join("\n"))
 }
 

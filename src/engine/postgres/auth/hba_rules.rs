@@ -288,7 +288,8 @@ mod tests {
             rules(&["10.0.0.0/33", "samenet"], &["host a a all md5", "host b", "host c c all md5"]);
         (options.peers, options.client_hba) = (all.peers.clone(), all.clients.clone());
         let text = pg_hba::render_with_rules(&options, &all);
-        let at = |wanted: &str| text.lines().position(|line| line.contains(wanted)).unwrap() + 1;
+        let at =
+            |expected: &str| text.lines().position(|line| line.contains(expected)).unwrap() + 1;
         let fault = |line: usize| fault_at_line(&text, &all, line, "why".to_owned());
         assert_eq!(fault(at("host b")), HbaRuleFault::Client(1, "why".to_owned()));
         assert_eq!(fault(at("10.0.0.0/33")), HbaRuleFault::Peer(0, "why".to_owned()));

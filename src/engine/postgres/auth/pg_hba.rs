@@ -244,15 +244,15 @@ mod tests {
         let refused = [of("app", ""), of("a\"b", "d b"), of("/x\ny", "shop")];
         let rules = HbaRuleSet::effective(&options);
         let text = render_admitting_clients(&options, &rules, &refused);
-        let line = |wanted: &str| text.lines().position(|line| line == wanted);
+        let line = |expected: &str| text.lines().position(|line| line == expected);
         let open = line("host all all all scram-sha-256").unwrap();
-        for wanted in [
+        for expected in [
             "host all \"app\" all reject",
             "host \"d b\" \"a\"\"b\" all reject",
             "host \"shop\" all all reject",
             "local all \"app\" reject",
         ] {
-            assert!(line(wanted).unwrap() < open, "{wanted}: {text}");
+            assert!(line(expected).unwrap() < open, "{expected}: {text}");
         }
         // The open list can be told from the closed one even if it refuses every role.
         let all = render_admitting_clients(&options, &rules, &[of("", "")]);

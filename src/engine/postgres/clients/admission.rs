@@ -216,7 +216,7 @@ mod tests {
     use super::may_be_authenticating;
 
     #[test]
-    fn who_logs_in_is_told_from_what_has_no_session() {
+    fn a_client_that_is_logging_in_is_distinguished_from_a_process_without_a_session() {
         for (title, may) in [
             ("postgres: logger ", false),
             ("postgres: main: stats collector", false),

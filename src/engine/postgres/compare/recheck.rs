@@ -388,21 +388,21 @@ mod tests {
     use super::*;
 
     /// The verdict after looks at the source and the copy in turn. A digit is a row's content and version.
-    fn verdict(looks: &str) -> RowVerdict {
-        let state = |look: char| {
-            let hash = i64::from(look.to_digit(10)?);
+    fn verdict(polls: &str) -> RowVerdict {
+        let state = |poll: char| {
+            let hash = i64::from(poll.to_digit(10)?);
             Some(RowState { hash, version: hash, label: String::new(), shown: None })
         };
-        let looks: Vec<_> = looks.chars().map(state).collect();
-        let mut case = SuspectRow { source: looks[0].clone(), ..SuspectRow::default() };
+        let polls: Vec<_> = polls.chars().map(state).collect();
+        let mut case = SuspectRow { source: polls[0].clone(), ..SuspectRow::default() };
         let mut all =
-            looks[1..].chunks(2).map(|two| case.record_round(two[0].clone(), two[1].clone()));
+            polls[1..].chunks(2).map(|two| case.record_round(two[0].clone(), two[1].clone()));
         all.find(|it| *it != RowVerdict::Open).unwrap_or(RowVerdict::Open)
     }
 
     #[test]
     fn a_row_differs_only_if_both_servers_keep_it_still() {
-        for (looks, wanted) in [
+        for (polls, expected) in [
             ("1212121", RowVerdict::Differs),
             ("1-1-1-1", RowVerdict::Differs),
             ("-1-1-1-", RowVerdict::Differs),
@@ -415,7 +415,7 @@ mod tests {
             ("112", RowVerdict::Equal),
             ("1-2-3-4-5-6-7-8-9-1-2", RowVerdict::Differs),
         ] {
-            assert_eq!(verdict(looks), wanted, "{looks}");
+            assert_eq!(verdict(polls), expected, "{polls}");
         }
     }
 

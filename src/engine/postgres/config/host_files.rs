@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_files_are_told_from_those_of_the_database() {
+    fn the_hosts_files_are_distinguished_from_those_of_the_database() {
         for name in ["postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "server.key"] {
             assert!(is_host_file(name), "{name}");
         }

@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_are_told_from_rules_and_a_server_that_came_to_neither_says_nothing() {
+    fn ident_maps_are_distinguished_from_hba_rules_and_a_start_that_read_neither_is_silent() {
         let end = "FATAL:  required WAL directory \"pg_wal\" does not exist\n";
         let old = "LOG:  missing entry in file \"/d/pg_ident.conf\" at end of line 1\n\
             LOG:  invalid regular expression \"^(x\": parentheses () not balanced\n";

@@ -50,7 +50,10 @@ impl SiteSession for PostgresSiteSession {
     async fn put_barrier(&self, epoch: Epoch) -> Result<(), SiteError>;
     async fn has_barrier(&self, epoch: Epoch) -> Result<bool, SiteError>;
     async fn check_all_tables_subscribed(&self) -> Result<(), SiteError>;
-    async fn commit_heartbeat(&self, beat: SiteHeartbeat) -> Result<ReceivedHeartbeats, SiteError>;
+    async fn commit_heartbeat(
+        &self,
+        heartbeat: SiteHeartbeat,
+    ) -> Result<ReceivedHeartbeats, SiteError>;
     async fn detach_permanently(
         &self,
     ) -> Result<(AppliedPosition, Option<SiteHeartbeat>), SiteError>;

@@ -49,9 +49,9 @@ mod tests {
 
     #[test]
     fn work_that_stands_still_has_no_time_left() {
-        let pace = ProgressEstimator::begin();
-        assert!(pace.update(1 << 20, 2 << 20).ends_with(" s left"));
-        let text = pace.describe(Instant::now() + STALLED_AFTER);
+        let estimator = ProgressEstimator::begin();
+        assert!(estimator.update(1 << 20, 2 << 20).ends_with(" s left"));
+        let text = estimator.describe(Instant::now() + STALLED_AFTER);
         assert!(text.starts_with("1 of 2 MiB, no progress for "), "{text}");
     }
 }

@@ -495,12 +495,12 @@ mod tests {
             ));
         }
         let time = "2027-01-01T10:00:00.3Z";
-        let wanted = [
+        let expected = [
             format!("lost: 1 transaction, at {time}"),
             format!("lost: shop.public.t: truncated or replaced at {time}"),
             format!("lost: database shop: dropped at {time}"),
             "lost: shop.public.t: 6 inserted, 0 updated, 1 deleted".to_owned(),
         ];
-        assert_eq!(tally.summary("lost"), wanted);
+        assert_eq!(tally.summary("lost"), expected);
     }
 }

@@ -327,9 +327,9 @@ mod tests {
         let out = "Checking versions   ok\nChecking types   fatal\n\nSome columns have\nold types.  \
           Drop them.\nThey are in the file:\n    /data/pg_upgrade_output.d/list.txt\n\
           Failure, exiting\n";
-        let wanted =
+        let expected =
             "a pg_upgrade check failed: Checking types. Some columns have old types. Drop them.";
-        assert_eq!(describe_failed_check(out).as_deref(), Some(wanted));
+        assert_eq!(describe_failed_check(out).as_deref(), Some(expected));
         assert_eq!(describe_failed_check("Checking versions   ok\n"), None);
     }
 
@@ -339,9 +339,9 @@ mod tests {
           pg_restore: creating TABLE \"public.t\"\npg_restore: creating VIEW \"public.v\"\n\
           pg_restore: while PROCESSING TOC:\n\
           pg_restore: error: could not execute query: ERROR:  column x does not exist\nLINE 1: x\n";
-        let wanted = "in database \"app\", the new PostgreSQL version rejects VIEW \"public.v\": \
+        let expected = "in database \"app\", the new PostgreSQL version rejects VIEW \"public.v\": \
           column x does not exist; change it, or drop it";
-        assert_eq!(describe_restore_failure(log).as_deref(), Some(wanted));
+        assert_eq!(describe_restore_failure(log).as_deref(), Some(expected));
         assert_eq!(describe_restore_failure("pg_restore: creating TABLE \"public.t\"\n"), None);
     }
 }

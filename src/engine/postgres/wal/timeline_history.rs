@@ -391,15 +391,15 @@ mod tests {
 
     #[test]
     fn a_history_that_runs_backwards_is_read_as_the_replay_went() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("1\t0/500\tx\n\n2\t0/200\tbefore noon\n", "1\t0/200\tbefore noon\n"),
             ("1\t0/500\tx\n\n2\t0/800\ty\n\n3\t0/200\tz\n", "1\t0/200\tz\n"),
             ("1\t0/500\tx\n\n2\t0/800\ty\n\n3\t0/600\tz\n", "1\t0/500\tx\n\n2\t0/600\tz\n"),
             ("1\t0/500\tx\n\n2\t0/200\ty\n\n3\t0/300\tz\n", "1\t0/200\ty\n\n3\t0/300\tz\n"),
         ] {
-            assert_eq!(corrected_text(text).as_deref(), Some(wanted));
-            assert_eq!(line(9, text), line(9, wanted));
-            assert_eq!(line(9, &line(9, text).to_file_text()), line(9, wanted));
+            assert_eq!(corrected_text(text).as_deref(), Some(expected));
+            assert_eq!(line(9, text), line(9, expected));
+            assert_eq!(line(9, &line(9, text).to_file_text()), line(9, expected));
         }
         // A timeline without a record stays an ancestor.
         assert_eq!(corrected_text("# a note\n1\t0/500\tx\n\n2\t0/500\ty\n"), None);

@@ -120,8 +120,8 @@ async fn no_default_of_the_server_aborts_an_adoption() {
 
     start(&node, &config);
     let adoption = async {
-        let survey = node.pg.inspect_for_adoption(&ask(true)).await?;
-        node.pg.adopt_running(&survey, &ask(true)).await.map(|()| survey.obstacles)
+        let inventory = node.pg.inspect_for_adoption(&ask(true)).await?;
+        node.pg.adopt_running(&inventory, &ask(true)).await.map(|()| inventory.obstacles)
     };
     let obstacles = adoption.await;
     stop(&node, "fast");
@@ -156,7 +156,7 @@ async fn who_is_still_logging_in_when_clients_are_shut_out_does_not_get_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_that_logs_in_during_a_look_is_not_listed_without_its_user() {
+async fn a_wal_sender_that_logs_in_during_an_inspection_is_not_listed_without_its_user() {
     let facts = include_str!("../../postgres/connection/facts.sql");
     let rig = Rig::new();
     let primary = rig.primary("a").await;
@@ -172,7 +172,7 @@ async fn a_sender_that_logs_in_during_a_look_is_not_listed_without_its_user() {
     .kill_on_drop(true)
     .spawn()
     .unwrap();
-    let look = async {
+    let poll = async {
         loop {
             // The transaction keeps its list of sessions, which widens the gap inside the statement.
             let begin = "BEGIN; SELECT count(*) FROM pg_stat_activity; SELECT pg_sleep(0.3)";
@@ -184,6 +184,6 @@ async fn a_sender_that_logs_in_during_a_look_is_not_listed_without_its_user() {
             }
         }
     };
-    let user = tokio::time::timeout(LONG, look).await.unwrap();
+    let user = tokio::time::timeout(LONG, poll).await.unwrap();
     assert_eq!(user.as_deref(), Some("regent_replication"));
 }

@@ -6,7 +6,7 @@ use regent_engine::Engine;
 use crate::rig::{LONG, Rig};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_look_is_logged_in_short_and_the_settings_are_scanned_only_after_a_reload() {
+async fn each_poll_is_logged_briefly_and_settings_are_scanned_only_after_a_reload() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;
     let admin = primary.admin(&rig).await;
@@ -15,15 +15,15 @@ async fn each_look_is_logged_in_short_and_the_settings_are_scanned_only_after_a_
         admin.batch_execute(&format!("ALTER SYSTEM SET {change}")).await.unwrap();
     }
     admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
-    let look = async || {
+    let poll = async || {
         primary.pg.observe(LONG).await.unwrap();
         primary.pg.pending(LONG).await.unwrap().len()
     };
-    tokio::time::timeout(LONG, async { while look().await == 0 {} }).await.unwrap();
+    tokio::time::timeout(LONG, async { while poll().await == 0 {} }).await.unwrap();
 
     let before = primary.log().len();
     for _ in 0..5 {
-        assert_eq!(look().await, 1);
+        assert_eq!(poll().await, 1);
     }
     let log = primary.log().split_off(before);
     assert_eq!(log.matches("EXECUTE read_the_state").count(), 5, "{log}");

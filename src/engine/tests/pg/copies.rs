@@ -216,7 +216,7 @@ async fn a_data_directory_may_be_a_mount_point() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_room_for_two_copies_the_old_one_goes_only_if_others_have_the_data() {
+async fn without_space_for_two_copies_the_old_one_is_removed_only_if_others_have_the_data() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;
     let sql = "INSERT INTO t SELECT g FROM generate_series(1, 1500000) g";

@@ -40,18 +40,18 @@ async fn the_server_refuses_what_it_would_not_start_with_and_keeps_what_it_took(
         (("shared_preload_libraries", "no_such_library"), "no_such_library"),
         (("max_connections", "3"), "superuser_reserved_connections"),
     ] {
-        let wanted = declare(&[good[0], wrong], None);
-        let found = primary.pg.judge_settings(&wanted).await.unwrap();
+        let desired = declare(&[good[0], wrong], None);
+        let found = primary.pg.judge_settings(&desired).await.unwrap();
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].0.contains(wrong.0) && found[0].1.contains(why), "{found:?}");
         let handle = primary.handle();
-        assert_eq!(primary.pg.declare(wanted, Some(&handle)).await.unwrap(), found);
+        assert_eq!(primary.pg.declare(desired, Some(&handle)).await.unwrap(), found);
     }
 
     let rules = ["host all all all scram-sha-256"];
-    let wanted = declare(&good, Some(&rules));
+    let desired = declare(&good, Some(&rules));
     let handle = primary.handle();
-    assert_eq!(primary.pg.declare(wanted, Some(&handle)).await.unwrap(), []);
+    assert_eq!(primary.pg.declare(desired, Some(&handle)).await.unwrap(), []);
     let session = primary.admin(&rig).await;
     let shown: String = session.query_one("SHOW work_mem", &[]).await.unwrap().get(0);
     assert_eq!(shown, "7MB");
@@ -69,8 +69,8 @@ async fn a_declared_bound_of_slots_replaces_the_agents_own_while_it_is_declared(
     let rig = Rig::new();
     let primary = rig.primary("a").await;
     for (parameters, shown) in [(&[(KEY, "256MB")][..], "256MB"), (&[], "16GB")] {
-        let wanted = declare(parameters, None);
-        assert_eq!(primary.pg.declare(wanted, Some(&primary.handle())).await.unwrap(), []);
+        let desired = declare(parameters, None);
+        assert_eq!(primary.pg.declare(desired, Some(&primary.handle())).await.unwrap(), []);
         let (begun, sql) = (Instant::now(), format!("SELECT current_setting('{KEY}')"));
         while primary.value(&rig, &sql).await != shown {
             assert!(begun.elapsed() < LONG, "{KEY} is not {shown}");

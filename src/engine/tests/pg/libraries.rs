@@ -45,9 +45,9 @@ async fn the_libraries_of_the_site_wait_for_a_restart_when_they_come_and_when_th
     for list in [Some("auto_explain"), None] {
         assert_eq!(pending(&primary).await, [""; 0]);
         let parameter = list.map(|it| ("shared_preload_libraries".to_owned(), it.to_owned()));
-        let wanted =
+        let expected =
             DeclaredSettings { parameters: parameter.into_iter().collect(), ..Default::default() };
-        assert_eq!(primary.pg.declare(wanted, Some(&primary.handle())).await.unwrap(), []);
+        assert_eq!(primary.pg.declare(expected, Some(&primary.handle())).await.unwrap(), []);
         let (now, then) = list.map_or(("auto_explain", "empty"), |it| ("empty", it));
         let said =
             format!("shared_preload_libraries is {now} now, and will be {then} after a restart");

@@ -179,7 +179,7 @@ async fn a_script_that_is_interrupted_anywhere_is_finished_by_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_quick_statement_mends_is_left_to_people_and_there_is_no_script() {
+async fn a_problem_that_no_quick_statement_fixes_is_left_to_operators_without_a_script() {
     let rig = Rig::new();
     let (node, app) = shop(&rig).await;
     let key = "id bigserial PRIMARY KEY";

@@ -43,7 +43,7 @@ async fn until<T>(what: &str, ask: impl AsyncFnMut() -> Option<T>) -> T {
 async fn every_refusal_proves_that_the_server_lives_and_a_shutdown_does_not() {
     let rig = Rig::new();
     let one = server(&rig).await;
-    let people = dba(&rig, &one, "app").await;
+    let dba_session = dba(&rig, &one, "app").await;
     let table = [
         (
             "REVOKE CONNECT ON DATABASE postgres FROM PUBLIC",
@@ -80,15 +80,15 @@ async fn every_refusal_proves_that_the_server_lives_and_a_shutdown_does_not() {
     for (fault, cure, code) in table {
         until(fault, async || {
             // A database that is in use keeps its name.
-            people.batch_execute(END).await.unwrap();
-            people.batch_execute(fault).await.ok()
+            dba_session.batch_execute(END).await.unwrap();
+            dba_session.batch_execute(fault).await.ok()
         })
         .await;
         let refused = one.pg.probe(LONG).await.expect_err(fault);
         let want = if code == "53300" { LoginRejection::Full } else { LoginRejection::Refused };
         assert_eq!(refused.login_rejection(), Some(want), "{fault}: {refused:?}");
         assert!(refused.server_message().contains(code), "{}", refused.server_message());
-        people.batch_execute(cure).await.unwrap();
+        dba_session.batch_execute(cure).await.unwrap();
         one.pg.probe(LONG).await.unwrap();
     }
     // The agent cannot read its passfile: that says nothing against the server.
@@ -111,9 +111,9 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     let soon = Duration::from_millis(200);
     one.pg.commit_canary(LONG).await.unwrap();
     assert_eq!(one.pg.waits(LONG).await.unwrap(), None);
-    let people = dba(&rig, &one, "postgres").await;
+    let dba_session = dba(&rig, &one, "postgres").await;
 
-    people.batch_execute("BEGIN; LOCK TABLE regent.canary").await.unwrap();
+    dba_session.batch_execute("BEGIN; LOCK TABLE regent.canary").await.unwrap();
     assert!(one.pg.commit_canary(soon).await.is_err());
     let Some(CommitWaitCause::Lock(holder)) = one.pg.waits(LONG).await.unwrap() else {
         panic!("no lock")
@@ -122,12 +122,12 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     // A change of the sync set could not finish now, so it must not begin and block the application.
     assert!(one.pg.set_sync_names(&any(1, &["b"]), &one.handle(), 5 * soon).await.is_err());
     assert_eq!(one.pg.observe(LONG).await.unwrap().sync_names, "");
-    people.batch_execute("ROLLBACK").await.unwrap();
+    dba_session.batch_execute("ROLLBACK").await.unwrap();
     one.pg.commit_canary(LONG).await.unwrap();
 
     let readonly = |on: &str| format!("ALTER SYSTEM SET default_transaction_read_only = {on}");
-    people.batch_execute(&readonly("on")).await.unwrap();
-    people.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    dba_session.batch_execute(&readonly("on")).await.unwrap();
+    dba_session.batch_execute("SELECT pg_reload_conf()").await.unwrap();
     let login = async |want| {
         until("the default", async || {
             one.pg.probe(LONG).await.ok().filter(|it| it.read_only == want)
@@ -136,21 +136,21 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     };
     login(true).await;
     one.pg.commit_canary(LONG).await.unwrap();
-    let people = dba(&rig, &one, "postgres").await;
-    people.batch_execute("SET default_transaction_read_only = off").await.unwrap();
-    people.batch_execute(&readonly("off")).await.unwrap();
-    people.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    let dba_session = dba(&rig, &one, "postgres").await;
+    dba_session.batch_execute("SET default_transaction_read_only = off").await.unwrap();
+    dba_session.batch_execute(&readonly("off")).await.unwrap();
+    dba_session.batch_execute("SELECT pg_reload_conf()").await.unwrap();
     login(false).await;
 
     // The session whose statement was refused goes on, because the server may let in no other.
-    people.batch_execute("ALTER TABLE regent.canary RENAME TO away").await.unwrap();
-    people.batch_execute("ALTER ROLE regent_agent NOLOGIN").await.unwrap();
+    dba_session.batch_execute("ALTER TABLE regent.canary RENAME TO away").await.unwrap();
+    dba_session.batch_execute("ALTER ROLE regent_agent NOLOGIN").await.unwrap();
     let refused = one.pg.commit_canary(LONG).await.unwrap_err();
     let regent_engine::CommitError::Sql(refused) = refused else { panic!("{refused:?}") };
     assert!(refused.server_message().contains("42P01"), "{}", refused.server_message());
-    people.batch_execute("ALTER TABLE regent.away RENAME TO canary").await.unwrap();
+    dba_session.batch_execute("ALTER TABLE regent.away RENAME TO canary").await.unwrap();
     one.pg.commit_canary(LONG).await.unwrap();
-    people.batch_execute("ALTER ROLE regent_agent LOGIN").await.unwrap();
+    dba_session.batch_execute("ALTER ROLE regent_agent LOGIN").await.unwrap();
 
     let names = one.pg.set_sync_names(&any(1, &["nobody"]), &one.handle(), soon).await;
     assert!(names.is_err(), "nobody acknowledges");
@@ -164,13 +164,13 @@ async fn held_sessions_hide_no_changed_password_and_block_no_smart_shutdown() {
     let rig = Rig::new();
     let one = server(&rig).await;
     one.pg.ensure_sessions(LONG).await.unwrap();
-    let people = dba(&rig, &one, "app").await;
+    let dba_session = dba(&rig, &one, "app").await;
     let address = format!("127.0.0.1:{}", one.options.port);
     for role in ["regent_replication", "regent_rewind"] {
         let start = format!("role {role} cannot log in");
         for (expiry, count) in [("2001-01-01", 1), ("infinity", 0)] {
             let change = format!("ALTER ROLE {role} VALID UNTIL '{expiry}'");
-            people.batch_execute(&change).await.unwrap();
+            dba_session.batch_execute(&change).await.unwrap();
             until(&change, async || {
                 drop(one.pg.open_ping(&address, LONG).await);
                 let faults = one.pg.review(true).await.unwrap().faults;
@@ -179,7 +179,7 @@ async fn held_sessions_hide_no_changed_password_and_block_no_smart_shutdown() {
             .await;
         }
     }
-    drop(people);
+    drop(dba_session);
     kill(Pid::from_raw(one.pid()), Signal::SIGTERM).unwrap();
     until("the end of a smart shutdown", async || {
         drop(one.pg.probe(LONG).await);

@@ -327,12 +327,12 @@ impl Node {
     pub async fn until(
         &self,
         what: &str,
-        wanted: impl Fn(&ServerObservation) -> bool,
+        expected: impl Fn(&ServerObservation) -> bool,
     ) -> ServerObservation {
         let began = Instant::now();
         loop {
             let seen = self.pg.observe(LONG).await.unwrap();
-            if wanted(&seen) {
+            if expected(&seen) {
                 return seen;
             }
             assert!(began.elapsed() < LONG, "never {what} on {}: {seen:#?}", self.name);

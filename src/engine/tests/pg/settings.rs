@@ -26,11 +26,11 @@ fn config(node: &Node) -> std::path::PathBuf {
     node.options.data_dir.join("postgresql.conf")
 }
 
-async fn until_replay(node: &Node, wanted: impl Fn(&WalReplayState) -> bool) -> WalReplayState {
+async fn until_replay(node: &Node, expected: impl Fn(&WalReplayState) -> bool) -> WalReplayState {
     let began = Instant::now();
     loop {
         let seen = node.pg.replay(LONG).await.unwrap();
-        if wanted(&seen) {
+        if expected(&seen) {
             return seen;
         }
         assert!(began.elapsed() < LONG, "{} is {seen:?}: {}", node.name, node.log());
@@ -192,7 +192,7 @@ async fn rules_that_the_server_refuses_leave_the_last_valid_ones_in_force() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fault_in_postgresql_conf_is_told_of_and_keeps_the_server_from_no_start() {
+async fn an_error_in_postgresql_conf_is_reported_and_never_prevents_a_start() {
     let rig = Rig::new();
     let mut node = rig.primary("a").await;
     node.stop();
@@ -212,7 +212,7 @@ async fn a_fault_in_postgresql_conf_is_told_of_and_keeps_the_server_from_no_star
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_only_a_start_or_another_instance_would_notice_is_told_of_before() {
+async fn errors_that_only_a_restart_or_another_instance_would_hit_are_reported_early() {
     let rig = Rig::new();
     let node = rig.primary("a").await;
     let good = files(&rig.base, "good", "127.0.0.1");

@@ -38,7 +38,7 @@ async fn switch(old: &mut Node, new: &Node, timeline: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_primary_keeps_no_wal_and_people_find_their_slot_at_the_new_one() {
+async fn a_former_primary_retains_no_wal_and_users_find_their_slot_on_the_new_primary() {
     let rig = Rig::new();
     let mut a = rig.primary("a").await;
     a.pg.ensure_slots(&names(&["b", "c"]), LONG).await.unwrap();

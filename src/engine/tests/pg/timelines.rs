@@ -17,7 +17,7 @@ pub async fn promote(node: &Node, number: u64, timeline: u32) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_timelines_of_one_number_are_told_apart_and_only_a_clone_helps() {
+async fn two_timelines_with_the_same_number_are_distinguished_and_need_a_clone() {
     let rig = Rig::new();
     let old = rig.primary("a").await;
     let (mut first, second) = tokio::join!(rig.standby("b", &old), rig.standby("c", &old));

@@ -12,7 +12,7 @@ async fn led(world: &mut World, elections: &[&str]) -> SessionId {
 }
 
 #[tokio::test]
-async fn a_holder_that_is_not_believed_any_more_is_told_as_none_and_back_when_it_is() {
+async fn a_holder_is_reported_as_absent_while_it_is_not_believed_live() {
     let mut world = World::new(quick(1));
     let session = led(&mut world, &["a", "b"]).await;
     let mut single = world.observe(one("a")).unwrap();
@@ -54,7 +54,7 @@ async fn a_snapshot_and_a_change_leave_out_a_holder_that_is_not_believed() {
 }
 
 #[tokio::test]
-async fn a_resumed_watch_is_told_what_this_node_believes_and_not_what_another_did() {
+async fn a_resumed_watch_receives_this_coordinators_view_of_liveness() {
     let mut world = World::new(quick(1));
     let session = led(&mut world, &["a"]).await;
     let at = world.revision().0;

@@ -107,8 +107,8 @@ impl Client {
                 Some(Some(Ok(event))) => self.take(event, world),
                 Some(Some(Err(status))) => {
                     let code = status.code();
-                    let told = [Code::OutOfRange, Code::ResourceExhausted];
-                    assert!(told.contains(&code), "{status}");
+                    let reported = [Code::OutOfRange, Code::ResourceExhausted];
+                    assert!(reported.contains(&code), "{status}");
                     if code == Code::OutOfRange {
                         self.cursor = None;
                     }
@@ -226,7 +226,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn every_watcher_sees_each_change_once_in_order_or_is_told(
+    fn every_watcher_sees_each_change_once_in_order_or_gets_an_error(
         steps in proptest::collection::vec(step(), 1..120),
         ring_events in prop_oneof![Just(3_usize), Just(10), Just(65_536)],
         mailbox_messages in prop_oneof![Just(2_usize), Just(8), Just(4_096)],

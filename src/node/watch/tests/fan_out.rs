@@ -23,20 +23,20 @@ async fn one_change_reaches_a_thousand_watchers_over_a_dozen_connections() {
             observers.push(observer);
         }
     }
-    let (told, mut last) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut last) = tokio::sync::mpsc::unbounded_channel();
     let watchers = observers.len();
     for mut observer in observers {
-        let told = told.clone();
+        let sender = sender.clone();
         tokio::spawn(async move {
             // On a slow machine, bookmarks come between the changes.
             while let Ok(event) = observer.next().await {
                 if let Event::Change(change) = event {
-                    let _ = told.send((change.revision, Instant::now()));
+                    let _ = sender.send((change.revision, Instant::now()));
                 }
             }
         });
     }
-    drop(told);
+    drop(sender);
     let mut rounds = Vec::new();
     for round in 0..20_u8 {
         let began = Instant::now();

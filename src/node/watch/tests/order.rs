@@ -30,7 +30,7 @@ async fn a_watch_begins_with_what_is_there_and_goes_on_with_what_changes() {
 }
 
 #[tokio::test]
-async fn a_deleted_election_is_told_as_gone() {
+async fn a_deleted_election_is_reported_as_gone() {
     let mut world = World::new(quick(1));
     let session = world.open();
     world.campaign("a", session);
@@ -187,7 +187,7 @@ async fn closing_ends_every_watch_and_takes_no_new_one() {
 }
 
 #[tokio::test]
-async fn the_number_of_watchers_is_bounded_and_a_dropped_one_makes_room() {
+async fn the_number_of_watchers_is_bounded_and_a_dropped_one_frees_its_slot() {
     let world = World::new(WatchHubConfig { max_watchers: 2, ..quick(1) });
     let first = world.observe(all()).unwrap();
     let _second = world.observe(one("a")).unwrap();
@@ -198,7 +198,7 @@ async fn the_number_of_watchers_is_bounded_and_a_dropped_one_makes_room() {
 }
 
 #[tokio::test]
-async fn an_idle_watcher_is_told_how_far_it_is() {
+async fn an_idle_watcher_receives_bookmarks() {
     let config = WatchHubConfig { bookmark_interval: Duration::from_millis(20), ..quick(1) };
     let mut world = World::new(config);
     let mut seen = world.observe(one("quiet")).unwrap();

@@ -16,7 +16,7 @@ fn world(elections: usize, bookmark_interval: Duration) -> (World, SessionId) {
 }
 
 #[tokio::test]
-async fn snapshots_that_nobody_reads_take_no_more_than_their_bound_and_reading_gives_room() {
+async fn unread_snapshots_stay_within_their_memory_limit_and_reading_frees_memory() {
     let (world, _) = world(100, Duration::from_secs(3_600));
     let mut first = world.observe(all()).unwrap();
     let refused = world.observe(one("e007")).err().unwrap();
@@ -55,8 +55,8 @@ async fn in_a_quiet_cluster_a_watcher_that_never_reads_its_snapshot_is_cut_off_t
     let (world, _) = world(10, Duration::from_millis(20));
     let mut unread = world.observe(all()).unwrap();
     eventually("it is cut off", || world.hub.watcher_count() == 0).await;
-    let told = unread.next().await.unwrap_err();
-    assert_eq!(told.code(), Code::ResourceExhausted);
+    let reported = unread.next().await.unwrap_err();
+    assert_eq!(reported.code(), Code::ResourceExhausted);
     // One that reads is not, however long nothing changes.
     let mut reader = world.observe(all()).unwrap();
     reader.snapshot().await;

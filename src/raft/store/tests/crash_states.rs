@@ -88,9 +88,9 @@ fn recover_twice(
     check(states, progress, &found)?;
     drop(wal);
     crashed.crash_keeping(|_| false);
-    let (mut wal, told) = open(crashed).map_err(|e| format!("told, then cut: {e}"))?;
-    if !same(&told, &found) {
-        return Err(format!("told {found:?}, and after a power cut {told:?}"));
+    let (mut wal, reported) = open(crashed).map_err(|e| format!("told, then cut: {e}"))?;
+    if !same(&reported, &found) {
+        return Err(format!("told {found:?}, and after a power cut {reported:?}"));
     }
 
     // The log goes on where it ended.
@@ -154,29 +154,29 @@ fn the_enumeration_catches_a_log_that_cheats() {
 
 /// A kill leaves unsynced records in the page cache. Once they were read back and told, they are a
 /// promise, so opening must sync them.
-fn told_after_a_kill() -> Result<(), String> {
+fn reported_after_a_kill() -> Result<(), String> {
     let disk = SimDisk::new();
     let (mut wal, _) = open(&disk).map_err(|e| e.to_string())?;
     wal.write_group(&[vote(7)]).map_err(|e| e.to_string())?;
     disk.kill();
     drop(wal);
-    let (wal, told) = open(&disk).map_err(|e| e.to_string())?;
-    if told.vote.is_none() {
+    let (wal, reported) = open(&disk).map_err(|e| e.to_string())?;
+    if reported.vote.is_none() {
         return Err("the killed process had written a vote, and the page cache has it".into());
     }
     drop(wal);
     disk.crash_keeping(|_| false);
     let (_, found) = open(&disk).map_err(|e| e.to_string())?;
-    if !same(&told, &found) {
-        return Err(format!("told {told:?}, after a power cut {found:?}"));
+    if !same(&reported, &found) {
+        return Err(format!("told {reported:?}, after a power cut {found:?}"));
     }
     Ok(())
 }
 
 #[test]
 fn what_was_read_back_after_a_kill_survives_a_power_cut() {
-    told_after_a_kill().unwrap();
-    let outcome = sabotage::with(Some(Sabotage::RecoveredNotSynced), told_after_a_kill);
+    reported_after_a_kill().unwrap();
+    let outcome = sabotage::with(Some(Sabotage::RecoveredNotSynced), reported_after_a_kill);
     assert!(outcome.is_err(), "the fault was not noticed");
 }
 

@@ -86,7 +86,7 @@ fn the_bit_flips_catch_a_log_that_ignores_checksums() {
 }
 
 #[test]
-fn a_flip_in_the_only_group_after_the_last_sync_is_told_from_a_torn_write() {
+fn a_bit_flip_in_the_only_group_after_the_last_sync_is_not_mistaken_for_a_torn_write() {
     let disk = SimDisk::new();
     let steps = [Step::plain(vec![vote(1)]), Step::plain(vec![entry(0, 3000)])];
     run(&disk, &steps);

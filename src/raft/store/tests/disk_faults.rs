@@ -42,7 +42,7 @@ fn a_full_disk_acknowledges_nothing_and_heals() {
 }
 
 #[test]
-fn on_a_full_disk_a_purge_mark_and_a_vote_still_fit_and_make_room() {
+fn on_a_full_disk_a_purge_mark_and_a_vote_still_fit_and_free_space() {
     let disk = SimDisk::new();
     disk.set_capacity(Some(2 * options().segment_bytes));
     let (mut wal, _) = open(&disk).unwrap();

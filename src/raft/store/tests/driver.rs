@@ -222,13 +222,13 @@ fn dropping_the_last_handle_ends_the_threads_and_frees_the_directory() {
     let scratch = Scratch::new("dropped");
     let (wal, _) = Wal::open(Arc::new(RealDisk), &scratch.0, options()).unwrap();
     let writer = WalWriter::spawn_thread(wal).unwrap();
-    let (tell, told) = mpsc::channel();
+    let (tell, receiver) = mpsc::channel();
     writer.submit(
         vec![RaftLogRecord::Vote("v".into())],
         Box::new(move |r| tell.send(r.is_ok()).unwrap()),
     );
     drop(writer);
-    assert!(told.recv().unwrap());
+    assert!(receiver.recv().unwrap());
     let deadline = Instant::now() + Duration::from_secs(10);
     while Wal::open(Arc::new(RealDisk), &scratch.0, options()).is_err() {
         assert!(Instant::now() < deadline, "the directory is still locked");

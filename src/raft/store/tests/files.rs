@@ -116,10 +116,10 @@ fn each_start_counts_one_and_the_count_survives_every_power_cut() {
     for changes in 0..40 {
         let disk = SimDisk::new();
         disk.power_off_after(changes);
-        let mut told = 0;
+        let mut reported = 0;
         while let Ok((boots, _)) = boot(&disk, 1) {
-            told = boots;
-            if told == 5 {
+            reported = boots;
+            if reported == 5 {
                 break;
             }
         }
@@ -127,8 +127,8 @@ fn each_start_counts_one_and_the_count_survives_every_power_cut() {
             let crashed = disk.fork();
             crashed.crash(seed);
             let (boots, disk_id) = boot(&crashed, 2).unwrap();
-            assert!(boots > told, "told {told}, then {boots}");
-            assert!(told == 0 || disk_id == 1, "the disk id must stay");
+            assert!(boots > reported, "told {reported}, then {boots}");
+            assert!(reported == 0 || disk_id == 1, "the disk id must stay");
         }
     }
 }

@@ -86,7 +86,7 @@ async fn a_node_that_is_gone_is_passed_over() {
 }
 
 #[tokio::test]
-async fn a_client_looks_at_its_certificate_files_for_as_long_as_it_lives() {
+async fn a_client_polls_its_certificate_files_until_it_is_dropped() {
     let fake = Fake::start(1).await;
     let tls = fake.pki.tls(regent_core::authz::AccessRole::Client, "app");
     let open = || {

@@ -208,8 +208,8 @@ async fn a_resting_agent_repeats_no_renewal_at_nodes_that_have_proved_slow() {
     let are_paced = |two: &[(u64, ClockReading)]| {
         two[1].0 == two[0].0 + 1 && two[1].1.since(two[0].1).as_ms() > 550
     };
-    let is_calm = || fake.state().renewed.windows(4).any(|four| four.windows(2).all(are_paced));
-    eventually("four renewals at their pace", is_calm).await;
+    let is_steady = || fake.state().renewed.windows(4).any(|four| four.windows(2).all(are_paced));
+    eventually("four renewals at their pace", is_steady).await;
 }
 
 #[tokio::test]
@@ -311,8 +311,8 @@ async fn a_place_given_up_while_nobody_answers_is_resigned_once_somebody_does() 
         if dropped {
             drop(lease);
         } else {
-            let told = lease.resign().await;
-            assert!(told.is_err_and(|error| error.is_transient()), "nobody could be told");
+            let reported = lease.resign().await;
+            assert!(reported.is_err_and(|error| error.is_transient()), "nobody could be told");
         }
         // The first call is over without success when another one has begun.
         let serials = || {
@@ -328,7 +328,7 @@ async fn a_place_given_up_while_nobody_answers_is_resigned_once_somebody_does() 
 }
 
 #[tokio::test]
-async fn one_who_waits_is_told_when_it_is_its_turn() {
+async fn a_waiting_candidate_is_notified_when_it_wins() {
     let fake = Fake::start(2).await;
     let (first, second) = (open(&fake).await, open(&fake).await);
     let lease = win(&first).await;

@@ -12,7 +12,7 @@ use crate::convert::status::compacted;
 use crate::pb::v1;
 use crate::pb::v1::observe_response::Event;
 
-fn told(event: Event) -> Result<v1::ObserveResponse, Status> {
+fn reported(event: Event) -> Result<v1::ObserveResponse, Status> {
     Ok(v1::ObserveResponse { event: Some(event) })
 }
 
@@ -22,7 +22,7 @@ fn stamp(revision: u64) -> v1::Stamp {
 
 fn change(revision: u64, name: &str) -> Result<v1::ObserveResponse, Status> {
     let name = name.to_owned();
-    told(Event::Change(v1::ElectionChange { revision, name, election: None }))
+    reported(Event::Change(v1::ElectionChange { revision, name, election: None }))
 }
 
 /// The same row with a holder that is believed live.
@@ -33,7 +33,7 @@ fn held(revision: u64, name: &str) -> Result<v1::ObserveResponse, Status> {
         ..v1::Election::default()
     });
     let name = name.to_owned();
-    told(Event::Change(v1::ElectionChange { revision, name, election }))
+    reported(Event::Change(v1::ElectionChange { revision, name, election }))
 }
 
 /// What was seen, in short.
@@ -55,13 +55,13 @@ async fn a_broken_watch_goes_on_and_tells_every_change_once() {
     fake.state().scripts.extend([
         // The snapshot breaks off: it begins anew.
         vec![change(3, "a")],
-        vec![change(3, "a"), change(4, "b"), told(Event::SnapshotEnd(stamp(5)))],
+        vec![change(3, "a"), change(4, "b"), reported(Event::SnapshotEnd(stamp(5)))],
         // One revision with several rows, cut in the middle.
         vec![change(6, "a"), change(8, "a"), change(8, "b"), Err(Status::unavailable("gone"))],
-        vec![change(8, "a"), change(8, "b"), change(8, "c"), told(Event::Bookmark(stamp(9)))],
+        vec![change(8, "a"), change(8, "b"), change(8, "c"), reported(Event::Bookmark(stamp(9)))],
         // Too far back.
         vec![Err(compacted("compacted"))],
-        vec![told(Event::SnapshotEnd(stamp(20))), change(21, "z")],
+        vec![reported(Event::SnapshotEnd(stamp(20))), change(21, "z")],
     ]);
     let mut watch = fake.any().observe(ObserveScope::All, From::Snapshot);
     let mut seen = Vec::new();
@@ -76,11 +76,11 @@ async fn a_broken_watch_goes_on_and_tells_every_change_once() {
 }
 
 #[tokio::test]
-async fn a_holder_that_is_no_longer_believed_live_is_told_although_nothing_was_committed() {
+async fn a_holder_no_longer_believed_live_is_reported_although_nothing_was_committed() {
     let fake = Fake::start(2).await;
     fake.state().scripts.extend([
         vec![
-            told(Event::SnapshotEnd(stamp(5))),
+            reported(Event::SnapshotEnd(stamp(5))),
             held(6, "a"),
             // The node is cut off, and then not any more.
             change(6, "a"),

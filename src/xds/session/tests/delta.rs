@@ -147,7 +147,7 @@ fn what_the_client_has_is_not_sent_and_what_is_gone_is_taken_back() {
 }
 
 #[test]
-fn an_envoy_that_comes_back_with_less_to_listen_for_is_told_to_drop_the_rest() {
+fn an_envoy_that_reconnects_with_fewer_subscriptions_receives_removals_for_the_rest() {
     let mut peer = Peer::envoy(&["s.write"]);
     peer.had = vec![("t.write".into(), "1".into()), ("s.write".into(), "1".into())];
     assert_eq!(peer.ask(CDS, &[]), "cds: -t.write\nfollow s");
@@ -167,7 +167,7 @@ fn all_is_answered_once_it_is_known_even_if_it_is_nothing() {
 }
 
 #[test]
-fn a_name_that_is_given_up_while_all_is_wanted_is_sent_as_part_of_all() {
+fn a_name_unsubscribed_during_a_wildcard_subscription_is_sent_under_the_wildcard() {
     let mut peer = Peer::envoy(&["s.write"]);
     peer.ask(CDS, &["+*", "+s.write"]);
     assert_eq!(peer.tell(primary("a", 7)), "cds: s.write");

@@ -285,10 +285,10 @@ impl<P: Form> World<P> {
         for one in output.follow {
             assert!(self.followed.insert(one), "it was followed already");
         }
-        let told = self.session.update_routes(first);
-        let count = output.responses.len() + told.responses.len();
+        let reported = self.session.update_routes(first);
+        let count = output.responses.len() + reported.responses.len();
         self.inbox.extend(output.responses);
-        self.inbox.extend(told.responses);
+        self.inbox.extend(reported.responses);
         count
     }
 

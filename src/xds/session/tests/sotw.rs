@@ -245,7 +245,7 @@ fn newer_content_of_a_kind_waits_for_the_ack_and_replaces_what_waits() {
 }
 
 #[test]
-fn a_hold_is_silent_to_who_was_told_and_to_who_was_not() {
+fn failsafe_mode_sends_no_update_whether_or_not_the_client_knows_the_primary() {
     let mut peer = Peer::default();
     peer.ask(EDS, &["s.write"]);
     assert_eq!(peer.tell(nobody(HOLDS, 7)), "", "nobody can say that there is none");
@@ -333,8 +333,8 @@ fn of_ten_thousand_services_a_stream_hears_of_its_own() {
     let mut peer = Peer::default();
     assert_eq!(peer.ask(EDS, &["s4711.write"]), "follow s4711");
     for at in 0..10_000 {
-        let told = peer.tell_of(&format!("s{at}"), primary("a", 7));
-        assert_eq!(told, if at == 4711 { "eds: s4711.write=a" } else { "" });
+        let reported = peer.tell_of(&format!("s{at}"), primary("a", 7));
+        assert_eq!(reported, if at == 4711 { "eds: s4711.write=a" } else { "" });
     }
 }
 

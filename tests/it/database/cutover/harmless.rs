@@ -101,8 +101,8 @@ async fn an_upgrade_aborts_before_its_copy_fills_the_disk() {
     _disk = disk;
     begin(&site, at, &to).await;
     let dir = &site.rig.instances()[at].dir;
-    let room = rustix::fs::statvfs(dir).unwrap();
-    let bytes = (room.f_bavail * room.f_frsize - (90 << 20)).to_string();
+    let fs_stats = rustix::fs::statvfs(dir).unwrap();
+    let bytes = (fs_stats.f_bavail * fs_stats.f_frsize - (90 << 20)).to_string();
     well(&Command::new("fallocate").args(["-l", &bytes]).arg(dir.join("filler")).output().unwrap());
     refused(&site.database("show", "--wait"), "are free on the data disk");
     is_tidy(&site).await;

@@ -15,7 +15,7 @@ use super::new_service::NewService;
 use super::restores::{archived, drill, in_archive};
 use super::site::{Site, give, refused, said, well};
 use crate::cluster::{until, within};
-use crate::database::upkeep::apply;
+use crate::database::routine_maintenance::apply;
 
 /// The builder watches the archive for up to 90 s, and the agent lists it once a minute.
 const LONG: Duration = Duration::from_secs(150);
@@ -182,7 +182,7 @@ async fn a_second_writer_needs_approval_also_if_it_is_restored_from_another_arch
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_is_undone_and_discarded_before_a_survey_is_not_reported_as_foreign() {
+async fn a_restore_undone_and_discarded_before_an_archive_scan_is_not_reported_as_foreign() {
     let (site, _) = Site::with_backup("undone-restore").await;
     well(&site.database("restore", "--to end --yes --reason test"));
     archived(&site, site.rig.redundant().await).await;

@@ -13,7 +13,7 @@ use crate::database::rig::Sites;
 async fn goes_on(pair: &mut Pair, writers: &Writers) {
     writers.go_on(Instant::now()).await;
     pair.heal().await;
-    pair.calm().await;
+    pair.until_settled().await;
 }
 
 async fn is_replaced(pair: &Pair, site: usize, old: usize) {
@@ -86,7 +86,7 @@ async fn sites_whose_slots_are_gone_are_refilled_while_both_write() {
         column(&pair.admin(site).await, "SELECT regent.drop_slots(99, 0, true)").await;
     }
     until("two refills", async || pair.refills() >= refills + 2).await;
-    pair.calm().await;
+    pair.until_settled().await;
     pair.hand_over("amer", EU);
     writers.go_on(Instant::now()).await;
     writers.verify(&pair).await;

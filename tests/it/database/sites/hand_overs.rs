@@ -157,7 +157,7 @@ async fn a_hand_over_that_is_interrupted_leaves_one_owner_with_all_rows() {
         .chain([Strike::Leader(ProcessSignal::Kill), Strike::Leader(ProcessSignal::Freeze)]);
     let mut ends = [0, 0];
     for (fault, after_ms) in strikes.flat_map(|it| [(it, None), (it, Some(100)), (it, Some(300))]) {
-        pair.calm().await;
+        pair.until_settled().await;
         until("emea at home", async || pair.try_move("emea", EU).status.success()).await;
         let (primaries, leader) =
             ([pair.primary(EU).await, pair.primary(US).await], pair.rig.cluster.leader().await);
@@ -189,7 +189,7 @@ async fn a_hand_over_that_is_interrupted_leaves_one_owner_with_all_rows() {
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         pair.heal().await;
         moves.wait().unwrap();
-        let shown = pair.calm().await;
+        let shown = pair.until_settled().await;
         eprintln!("{fault:?} after {after_ms:?}: {}", shown["hand_over"]);
         ends[usize::from(shown["partitions"][1]["owner"] == SITES[US])] += 1;
         writers.go_on(Instant::now()).await;

@@ -29,7 +29,7 @@ async fn question(pair: &Pair) -> (String, Duration) {
 /// export.
 async fn returns(mut pair: Pair, writers: Writers, bound: Duration) {
     pair.heal().await;
-    let shown = pair.calm().await;
+    let shown = pair.until_settled().await;
     pair.verb(&["partitions", "move", "shop", "--home", "--reason", "test"]);
     writers.first(1, Some(EU), Instant::now()).await;
     let lost: Vec<Acked> = writers.lost(&pair).await;
@@ -135,7 +135,7 @@ async fn a_restored_log_takes_the_owners_from_the_sites() {
         shown["partitions"][1]["epoch"].as_str().is_some_and(|it| !it.starts_with("1."))
     };
     pair.until("owners in the new life", is_new).await;
-    let shown = pair.calm().await;
+    let shown = pair.until_settled().await;
     assert_eq!(
         [1, 2].map(|at| shown["partitions"][at]["owner"].as_str().unwrap()),
         [SITES[US], SITES[EU]]

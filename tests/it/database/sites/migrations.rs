@@ -87,7 +87,7 @@ async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
     has(said(&pair.try_move("emea", US)), "the sites differ in app: public.prices");
     for site in SITES {
         pair.verb(&["partitions", "refill", "shop", site, "--reason", "it differs"]);
-        pair.calm().await;
+        pair.until_settled().await;
     }
     has(pair.verb(&["verify", "shop"]), "no difference");
     pair.hand_over("emea", US);

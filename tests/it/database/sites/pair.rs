@@ -159,7 +159,7 @@ impl Pair {
     }
 
     /// Waits until each site has its standbys, and a hand-over could begin.
-    pub async fn calm(&self) -> Value {
+    pub async fn until_settled(&self) -> Value {
         wait_redundant(&self.rig.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {}).await.unwrap();
         self.until("a calm pair", |shown| shown["busy"] == "").await
     }

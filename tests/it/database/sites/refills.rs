@@ -46,7 +46,7 @@ async fn refill(pair: &Pair) {
     let words = ["partitions", "refill", "shop", SITES[US], "--reason", "a repair"];
     tokio::task::block_in_place(|| pair.verb(&words));
     within(REDUNDANCY_TIMEOUT, "the refill", async || pair.refills() > before).await;
-    pair.calm().await;
+    pair.until_settled().await;
 }
 
 async fn equal(eu: &Client, us: &Client) {
@@ -126,12 +126,12 @@ async fn a_refill_loads_rows_that_could_not_be_written_again_and_fails_no_writer
 async fn the_slots_of_an_absent_site_go_before_the_disk_is_full_and_it_is_refilled() {
     let _disk;
     let Some(mut pair) = Pair::up("site-room", Sites::WithLongLease).await else { return };
-    pair.calm().await;
+    pair.until_settled().await;
     let was = pair.primary(EU).await;
     let at = pair.instances(EU).into_iter().find(|at| *at != was).unwrap();
     let Some(disk) = lead_from_a_disk(&mut pair.rig, SITES[EU], at, "700M").await else { return };
     _disk = disk;
-    pair.calm().await;
+    pair.until_settled().await;
     pair.instances(US).into_iter().for_each(|at| pair.rig.kill_host(at));
     let (admin, refills) = (pair.admin(EU).await, pair.refills());
     for round in 0..200 {
@@ -141,6 +141,6 @@ async fn the_slots_of_an_absent_site_go_before_the_disk_is_full_and_it_is_refill
     assert!(pair.rig.log(at).contains("the other site will have to load this site's data again"));
     pair.heal().await;
     within(REDUNDANCY_TIMEOUT, "the refill", async || pair.refills() > refills).await;
-    pair.calm().await;
+    pair.until_settled().await;
     pair.equal().await;
 }

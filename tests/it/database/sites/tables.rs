@@ -96,7 +96,7 @@ async fn a_stuck_stream_is_explained_and_a_table_with_rows_needs_one_owner() {
     assert!(shown["sites"][US]["why"].as_str().unwrap().contains("picky"), "{shown:#}");
     assert!(said(&pair.try_move("emea", US)).contains("picky"));
     us.batch_execute("ALTER TABLE orders DROP CONSTRAINT picky").await.unwrap();
-    pair.calm().await;
+    pair.until_settled().await;
 
     for (client, text) in [(&eu, "kept"), (&us, "replaced")] {
         let table =

@@ -97,23 +97,23 @@ impl World {
             self.check.broken(format!("R5: cutover {id} swaps without an approval"));
         }
         let acked = std::mem::take(&mut self.check.acked);
-        let (data, owed) = self.promised(row, &acked);
+        let (data, required) = self.promised(row, &acked);
         // Kept standbys may lag.
         let builder = index_of(&row.builder);
         for i in (0..self.plan.instances).filter(|i| *i == builder || row.goal != CutoverGoal::Back)
         {
             let copy = self.hosts[i].aside.incoming(&row.order_for(&instance_name(i)));
             let lacks = |it: &&Acked| copy.is_none_or(|copy| !copy.wal.holds(it.end, it.id));
-            if let Some(first) = owed.iter().find(lacks) {
+            if let Some(first) = required.iter().find(lacks) {
                 let (title, at) = (row.title(), first.at / MS);
                 self.check.broken(format!(
                     "S2: cutover {id} ({title}): the new data of {i} lacks the write of {at} ms"
                 ));
             }
         }
-        self.check.acked = owed;
+        self.check.acked = required;
         let before = std::mem::replace(&mut self.cutovers.data, data);
-        self.cutovers.kept.insert(id, (before, self.owed_by_holder(acked)));
+        self.cutovers.kept.insert(id, (before, self.required_of_holder(acked)));
     }
 
     /// The data that the service gets, and the acknowledged writes that it must hold.
@@ -122,12 +122,13 @@ impl World {
         match row.goal {
             CutoverGoal::Restore { to, .. } => {
                 let is_before = |it: &Acked| to.is_none_or(|to| it.at / MS < to.0);
-                let (owed, later): (Vec<_>, Vec<_>) = acked.iter().copied().partition(is_before);
+                let (required, later): (Vec<_>, Vec<_>) =
+                    acked.iter().copied().partition(is_before);
                 let wal = &self.hosts[index_of(&row.builder)].dir.wal;
                 counts.restored += 1;
                 counts.unlisted +=
                     later.iter().filter(|it| !wal.holds(it.end, it.id)).count() as u64;
-                (row.id, owed)
+                (row.id, required)
             }
             CutoverGoal::Upgrade { .. } => {
                 counts.upgraded += 1;
@@ -141,7 +142,7 @@ impl World {
     }
 
     /// A holder that has not led yet may lack writes that its grant has excused.
-    fn owed_by_holder(&self, mut acked: Vec<Acked>) -> Vec<Acked> {
+    fn required_of_holder(&self, mut acked: Vec<Acked>) -> Vec<Acked> {
         if let Some((_, holder, false)) = self.check.in_force() {
             acked.retain(|it| self.hosts[holder].dir.wal.holds(it.end, it.id));
         }
@@ -150,10 +151,10 @@ impl World {
 
     /// An instance becomes a primary, or acknowledges a write.
     pub fn judge_data(&mut self, i: usize) {
-        let (has, wanted) = (self.hosts[i].dir.origin.cutover, self.cutovers.data);
-        if has != wanted {
+        let (has, expected) = (self.hosts[i].dir.origin.cutover, self.cutovers.data);
+        if has != expected {
             let text =
-                format!("S1: {i} is a primary on the data of cutover {has}, and not {wanted}");
+                format!("S1: {i} is a primary on the data of cutover {has}, and not {expected}");
             self.check.broken(text);
         }
     }
@@ -161,13 +162,13 @@ impl World {
     /// Whether a cutover has work left that needs no person.
     pub fn is_cutting_over(&self) -> bool {
         self.cutover().is_some_and(|row| match row.is_open() {
-            true => row.stage != CutoverPhase::Ask && !self.swap_needs_people(),
+            true => row.stage != CutoverPhase::Ask && !self.swap_needs_operator(),
             false => row.due.iter().any(|name| self.hosts[index_of(name)].up),
         })
     }
 
     /// Whether the only instance that may lead the kept data is gone. People must bring it back.
-    pub fn swap_needs_people(&self) -> bool {
+    pub fn swap_needs_operator(&self) -> bool {
         self.cutover().is_some_and(|row| {
             let is_gone = !self.hosts[index_of(&row.builder)].up;
             row.is_open()

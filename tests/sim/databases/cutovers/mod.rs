@@ -5,12 +5,12 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `people` | operators, approvers, and faults timed to a particular phase |
+//! | `operators` | operators, approvers, and faults timed to a particular phase |
 //! | `worker` | the phases, running on a model of the directories |
 //! | `judge` | the invariants |
 
 mod judge;
-mod people;
+mod operators;
 #[cfg(test)]
 mod tests;
 mod worker;

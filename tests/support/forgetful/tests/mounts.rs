@@ -25,14 +25,14 @@ fn a_copy_of_a_directory_is_durable_and_hides_the_directory_until_the_unmount() 
         chown(top.join(name), Some(USER), Some(USER + 1)).unwrap();
         fs::set_permissions(top.join(name), Permissions::from_mode(mode)).unwrap();
     }
-    let look = || {
+    let poll = || {
         let all = ["", "dir", "hard", "soft"].map(|it| top.join(it).symlink_metadata().unwrap());
         all.map(|it| (it.uid(), it.gid(), it.mode(), it.modified().unwrap()))
     };
-    let before = look();
+    let before = poll();
     let mount = Mount::over(&Disk::copy_of(&top).unwrap(), &top).unwrap();
     cycle_power(&mount);
-    assert_eq!(look(), before);
+    assert_eq!(poll(), before);
     assert_eq!(fs::read(top.join("soft")).unwrap(), b"once");
     fs::write(top.join("hard"), b"two").unwrap();
     assert_eq!(fs::read(top.join("soft")).unwrap(), b"two");

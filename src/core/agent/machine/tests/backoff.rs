@@ -12,7 +12,7 @@ fn starting() -> Bench {
 
 /// Gives an order, and returns the time until the server is killed. It then starts as before.
 fn killed_after_ms(bench: &mut Bench, revision: u64, order: DesiredRole) -> Option<u64> {
-    bench.on(AgentEvent::Instructed(told(revision, order)));
+    bench.on(AgentEvent::Instructed(instructed(revision, order)));
     let took_ms = (0..20_000).step_by(500).find(|_| {
         let is_killed = matches!(bench.machine.running_step(), Some((_, AgentStep::Kill)));
         if !is_killed {
@@ -40,7 +40,7 @@ fn the_first_fence_kills_a_starting_standby_at_once_and_each_further_one_later()
 fn a_spared_standby_gives_no_receipt_and_is_restarted_only_if_its_upstream_has_changed() {
     let mut bench = starting();
     killed_after_ms(&mut bench, 11, detach(11));
-    bench.on(AgentEvent::Instructed(told(12, detach(12))));
+    bench.on(AgentEvent::Instructed(instructed(12, detach(12))));
     bench.pass(900);
     assert_eq!((bench.machine.running_step(), &bench.machine.agent_state.promise), (None, &None));
     assert_eq!(killed_after_ms(&mut bench, 13, DesiredRole::Follow { upstream: name("b") }), None);

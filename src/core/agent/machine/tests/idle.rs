@@ -7,7 +7,7 @@ fn resting() -> Bench {
     let mut bench = Bench::serving();
     bench.on(AgentEvent::Instructed(Box::new(Instruction {
         idle_polling_interval_ms: 580,
-        ..*told(10, lead())
+        ..*instructed(10, lead())
     })));
     bench.on(AgentEvent::Probed(ProbeOutcome::LoggedIn { took: Micros(1) }));
     let (sent, set) = (bench.facts.now, Some(MARK));
@@ -28,7 +28,7 @@ fn a_call_and_each_doubt_end_a_rest_with_a_report() {
     let lately = ClockReading::at_us(3_800_000);
     for event in [
         AgentEvent::Called,
-        AgentEvent::Instructed(told(10, lead())),
+        AgentEvent::Instructed(instructed(10, lead())),
         AgentEvent::Probed(ProbeOutcome::Unseen("late".into())),
         AgentEvent::Probed(ProbeOutcome::LoginFailed {
             why: "late".into(),
@@ -52,7 +52,7 @@ fn a_call_and_each_doubt_end_a_rest_with_a_report() {
         assert!(!bench.machine.has_idle_commit_rate(), "{event:?}");
     }
     let mut alone = resting();
-    alone.look();
+    alone.poll();
     assert_eq!(alone.machine.poll_mode(), PollingMode::Busy, "no standby streams");
 }
 
@@ -67,27 +67,27 @@ fn a_late_renewal_hurries_the_certificates_and_not_the_reports() {
 }
 
 #[test]
-fn a_primary_whose_lapse_proves_nothing_keeps_its_pace_until_a_new_policy() {
+fn a_primary_whose_expiry_proves_nothing_keeps_its_renewal_rate_until_a_new_policy() {
     let mut bench = resting();
-    let paces = |effects: Vec<AgentEffect>| {
+    let schedules = |effects: Vec<AgentEffect>| {
         Vec::from_iter(effects.into_iter().filter_map(|it| {
-            if let AgentEffect::SetRenewalSchedule(pace) = it { Some(pace) } else { None }
+            if let AgentEffect::SetRenewalSchedule(schedule) = it { Some(schedule) } else { None }
         }))
     };
     let policy = |compares_clocks_rarely| {
         AgentEvent::Instructed(Box::new(Instruction {
             idle_polling_interval_ms: 580,
             compares_clocks_rarely,
-            ..*told(10, lead())
+            ..*instructed(10, lead())
         }))
     };
-    assert!(matches!(paces(bench.on(policy(true)))[..], [.., RenewalRate::Unproving(_)]));
-    assert_eq!(paces(bench.pass(900)), []);
-    assert_eq!(paces(bench.on(policy(false))), [RenewalRate::Usual]);
+    assert!(matches!(schedules(bench.on(policy(true)))[..], [.., RenewalRate::Unproving(_)]));
+    assert_eq!(schedules(bench.pass(900)), []);
+    assert_eq!(schedules(bench.on(policy(false))), [RenewalRate::Usual]);
 }
 
 #[test]
-fn a_resting_primary_that_crashes_leaves_the_leader_a_beat_before_it_restarts() {
+fn an_idle_primary_that_crashes_gives_the_leader_one_tick_before_it_restarts() {
     let mut bench = resting();
     bench.on(ended(1));
     assert_eq!(begun(&bench.renew(33)), [""; 0]);

@@ -66,7 +66,7 @@ fn the_fencer_keeps_its_deadline_until_the_log_has_the_pause() {
 fn a_hold_limit_and_a_hard_rpo_keep_the_deadline_during_a_pause() {
     for policy in [limited, with_hard_rpo] {
         let mut rig = Rig::in_quorum_mode(policy);
-        rig.told.spec.policy.on_coordinator_loss = CoordinatorLoss::Stop;
+        rig.instructed.spec.policy.on_coordinator_loss = CoordinatorLoss::Stop;
         rig.play(&[Paused(true), Passes(1_000), CUT, Passes(2 * LIMIT_MS)]);
         assert!(rig.serves(), "the pause suspends the limit");
         assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KilledAtDeadline));
@@ -125,7 +125,7 @@ fn an_agent_that_is_stopped_during_a_change_of_the_sync_set_gets_its_grace_perio
 #[test]
 fn a_new_agent_asks_for_the_ttl_of_the_lease_although_the_policy_has_a_shorter_one() {
     let mut rig = Rig::new(true, false);
-    rig.told.spec.policy.ttl_ms = TTL_MS - 500;
+    rig.instructed.spec.policy.ttl_ms = TTL_MS - 500;
     rig.play(&[Paused(true), Passes(600), Restarts]);
     assert_eq!(rig.bench.machine.min_session_ttl_ms(), TTL_MS);
 }
@@ -198,7 +198,7 @@ fn a_restart_does_not_extend_the_hold_limit() {
 #[test]
 fn a_restart_keeps_the_latch_and_the_policy_to_stop() {
     let mut latched = quorum();
-    let fenced = Instruction { fence: Some(Revision(20)), ..*latched.told.clone() };
+    let fenced = Instruction { fence: Some(Revision(20)), ..*latched.instructed.clone() };
     latched.play(&[CUT]);
     latched.bench.facts.session = None;
     latched.on(AgentEvent::Instructed(Box::new(fenced)));

@@ -34,7 +34,7 @@ fn a_standby_that_was_dead_before_the_nodes_went_is_no_witness_and_without_any_t
 #[test]
 pub(crate) fn a_single_instance_holds_alone_and_knows_its_end_only_on_the_same_host() {
     let mut rig = Rig::new(true, false);
-    rig.told.spec.instances.truncate(1);
+    rig.instructed.spec.instances.truncate(1);
     rig.play(&[Declared(true, false), Streams(0, false), Streams(1, false), Passes(1_000)]);
     rig.play(&[Nodes(false, false), Passes(60_000)]);
     assert!(rig.serves());
@@ -125,7 +125,7 @@ fn a_lowered_setting_is_removed_during_a_block_and_voids_the_promise_until_a_sta
 fn a_block_that_outlasts_its_policy_names_the_promised_rpo() {
     let mut rig = Rig::new(true, true);
     rig.play(&[Streams(0, false), Streams(1, false), Passes(10_000), Nodes(false, true)]);
-    let placement = &mut rig.told.spec.policy.placement;
+    let placement = &mut rig.instructed.spec.policy.placement;
     (placement.rpo_ms, placement.on_rpo) = (0, OnRpo::Alarm);
     rig.play(&[Paused(false), Passes(200)]);
     let conditions = rig.bench.machine.local().conditions.list(rig.bench.facts.now);

@@ -44,7 +44,7 @@ pub enum Disk {
 
 pub struct Rig {
     pub bench: Bench,
-    pub told: Box<Instruction>,
+    pub instructed: Box<Instruction>,
     reports: RenewalReports,
     number: RenewalNumber,
     pub in_log: Option<HolderReport>,
@@ -72,32 +72,33 @@ pub struct Rig {
 
 impl Rig {
     pub fn new(holds: bool, blocks: bool) -> Self {
-        let mut told = told(10, lead());
+        let mut instructed = instructed(10, lead());
         let set = SyncSet { epoch: EPOCH, revision: MARK, members: [].into(), k: 0 };
-        (told.directive.order, told.is_sync_set_covered) = (DesiredRole::Lead { set }, true);
-        Self::serving(told, Declared(holds, blocks))
+        (instructed.directive.order, instructed.is_sync_set_covered) =
+            (DesiredRole::Lead { set }, true);
+        Self::serving(instructed, Declared(holds, blocks))
     }
 
     /// Commits wait for `b`.
     pub fn in_quorum_mode(change: impl FnOnce(&mut Policy)) -> Self {
         let mut rig = Self::serving(
-            Box::new(Instruction { is_sync_set_covered: true, ..*told(10, lead()) }),
+            Box::new(Instruction { is_sync_set_covered: true, ..*instructed(10, lead()) }),
             Paused(false),
         );
-        change(&mut rig.told.spec.policy);
+        change(&mut rig.instructed.spec.policy);
         rig.play(&[Paused(false), Passes(2_000)]);
         rig
     }
 
-    fn serving(mut told: Box<Instruction>, first: Happens) -> Self {
-        told.spec = crate::state::tests::service("orders", &["a", "b", "c"], &[]);
-        told.spec.instances[0].locality.region = "home".into();
-        told.spec.policy = Policy::default_for(ReplicationMode::Quorum);
+    fn serving(mut instructed: Box<Instruction>, first: Happens) -> Self {
+        instructed.spec = crate::state::tests::service("orders", &["a", "b", "c"], &[]);
+        instructed.spec.instances[0].locality.region = "home".into();
+        instructed.spec.policy = Policy::default_for(ReplicationMode::Quorum);
         let mut bench = Bench::of_primary();
         (bench.facts.fencer.is_armed, bench.facts.fencer.run) = (true, Nonce(9));
         let mut rig = Self {
             bench,
-            told,
+            instructed,
             reports: RenewalReports::default(),
             number: RenewalNumber(0),
             in_log: None,
@@ -136,12 +137,12 @@ impl Rig {
                         if holds { CoordinatorLoss::Hold } else { CoordinatorLoss::Stop };
                     policy.placement.rpo_ms = RPO_MS;
                     policy.placement.on_rpo = if blocks { OnRpo::Block } else { OnRpo::Alarm };
-                    self.told.spec.policy = policy;
+                    self.instructed.spec.policy = policy;
                     self.instruct();
                 }
                 Paused(is_paused) => {
-                    self.told.read_at.1 = self.told.read_at.1.next();
-                    self.told.paused = is_paused.then_some(self.told.read_at.1);
+                    self.instructed.read_at.1 = self.instructed.read_at.1.next();
+                    self.instructed.paused = is_paused.then_some(self.instructed.read_at.1);
                     self.instruct();
                 }
                 Stops => self.on(AgentEvent::AgentStops),
@@ -153,7 +154,7 @@ impl Rig {
 
     fn instruct(&mut self) {
         if !self.is_new {
-            self.on(AgentEvent::Instructed(self.told.clone()));
+            self.on(AgentEvent::Instructed(self.instructed.clone()));
         }
     }
 
@@ -225,7 +226,7 @@ impl Rig {
             }
             AgentEffect::Turn => return Some(AgentEvent::Tick),
             AgentEffect::Carry(report) => self.reports.set_next_report(report.map(|it| *it)),
-            AgentEffect::Nudge(is_wanted) => self.is_nudging = is_wanted,
+            AgentEffect::Nudge(is_requested) => self.is_nudging = is_requested,
             AgentEffect::Certify(set) => self.certifies = set,
             AgentEffect::Disarm(pause) if pause.is_none_or(|pause| pause >= fencer.pause) => {
                 (fencer.deadline, fencer.runs_without_deadline) = (None, true);
@@ -247,7 +248,7 @@ impl Rig {
             return;
         }
         let is_acknowledged =
-            self.told.spec.policy.mode == ReplicationMode::Lease || self.streams[0];
+            self.instructed.spec.policy.mode == ReplicationMode::Lease || self.streams[0];
         if self.bench.machine.local().has_accepted_clients && !self.is_blocked && is_acknowledged {
             self.wal = now.boottime_us;
             self.acked.push(self.wal);
@@ -280,7 +281,7 @@ impl Rig {
         if runs
             && is_bounded
             && age_ms > TTL_MS
-            && self.told.spec.policy.mode == ReplicationMode::Lease
+            && self.instructed.spec.policy.mode == ReplicationMode::Lease
         {
             let witnesses = hold.expect("K7: the primary outlives its lease").witnesses;
             assert!(

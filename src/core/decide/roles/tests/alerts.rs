@@ -208,11 +208,11 @@ fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
         let mut it = Paged::new(Site::new(spec.clone()));
         it.problem =
             Some(HealthProblem::new(code, what, "the step".into()).for_instance(&name("a")));
-        let mut told = it.after(3_000);
+        let mut reported = it.after(3_000);
         let coming = Vec::from_iter(it.deciders.1.coming().map(|it| it.kind));
         assert_eq!(coming, Vec::from_iter(code.alert()), "{code:?}");
         // Two codes stand for the many with a delay of minutes.
-        told.extend(match code.alert() {
+        reported.extend(match code.alert() {
             Some(Degraded) if matches!(code, Code::Paused | Code::ServiceQuarantined) => {
                 it.after(301_000)
             }
@@ -220,7 +220,7 @@ fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
             Some(Backup) => it.after(61_000),
             Some(_) => it.after(31_000),
         });
-        assert_eq!(told[0], format!("{} opened {}", coming[0], code.severity()), "{code:?}");
+        assert_eq!(reported[0], format!("{} opened {}", coming[0], code.severity()), "{code:?}");
     }
 }
 
@@ -286,16 +286,16 @@ fn symptoms_that_begin_together_are_one_alert_which_resolves_with_the_last() {
 #[test]
 fn a_second_failed_drill_escalates_and_a_passed_one_resolves() {
     let mut it = Paged::plain();
-    for (rto_ms, wanted) in
+    for (rto_ms, expected) in
         [(1, "opened warning"), (1, "escalated critical"), (1_000, "resolved critical")]
     {
         let mut plan = plan(&[KILL]);
         plan.targets.rto_ms = Some(rto_ms);
         it.site.ask(plan, true);
         it.site.finish();
-        let mut told = it.after(10_000);
-        told.retain(|line| !(line.starts_with("failover") && line.ends_with("info")));
-        assert_eq!(told, [format!("drill_failed {wanted}")]);
+        let mut reported = it.after(10_000);
+        reported.retain(|line| !(line.starts_with("failover") && line.ends_with("info")));
+        assert_eq!(reported, [format!("drill_failed {expected}")]);
     }
 }
 

@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use super::abroad::{limited, refusal};
 use super::bench::*;
+use super::cross_region::{limited, refusal};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{Expect, RoleCommand, SpecCommand, StateCommand};
 use crate::role::{DataLoss, FenceKind};
@@ -17,7 +17,7 @@ fn two_of_three(policy: &mut Policy) {
 }
 
 #[test]
-pub fn two_of_three_people_decide_and_each_counts_once() {
+pub fn two_of_three_approvers_decide_and_each_counts_once() {
     let mut bench = Bench::without_eu(two_of_three);
     assert!(
         bench.vote("eve", VoteChoice::No).contains("eve is not one of the service's approvers")
@@ -63,12 +63,12 @@ fn with_an_explicit_fence_waiver_a_plain_approval_waits_for_the_proof() {
 #[test]
 pub fn the_requester_cannot_approve_with_another_certificate() {
     let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
-    bench.fail_over_abroad();
+    bench.fail_over_cross_region();
     assert!(bench.vote("ann", VoteChoice::Yes).contains("cannot also approve it"));
     assert_eq!(bench.vote("bob", VoteChoice::No), "");
     bench.run(60_000);
     assert!(bench.vote("cy", VoteChoice::Yes).contains("bob has already denied this request"));
-    bench.fail_over_abroad();
+    bench.fail_over_cross_region();
     assert_eq!(bench.vote("cy", VoteChoice::Yes), "");
 }
 
@@ -196,7 +196,7 @@ pub fn one_person_cannot_weaken_a_policy_that_needs_two() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn the_role_moves_exactly_when_two_named_people_allow_an_unproven_fence(
+    fn the_role_moves_exactly_when_two_named_approvers_allow_unproven_fencing(
         says in prop::collection::vec((
             prop::sample::select(vec!["ann", "bob", "cy", "eve"]),
             prop::sample::select(vec![

@@ -1,7 +1,7 @@
 //! Tests the `ask_before_failover` policy, which applies the automatic failover approval rule (H9).
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use super::drills::Site;
 use crate::authz::Principal;
 use crate::command::{RoleCommand, StateCommand};
@@ -140,9 +140,9 @@ pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
 }
 
 #[test]
-fn the_policy_keeps_a_failover_abroad_from_going_on_alone() {
+fn the_policy_prevents_an_automatic_cross_region_failover() {
     let mut bench = Bench::without_eu(|policy| {
-        super::abroad::limited(policy);
+        super::cross_region::limited(policy);
         (policy.max_failover_scope, policy.loss_bound.max_ms) =
             (crate::spec::FailoverScope::Any, 60_000);
         policy.loss_bound.max_bytes = crate::spec::LossBound::ANY_BYTES;
@@ -159,7 +159,7 @@ fn the_policy_keeps_a_failover_abroad_from_going_on_alone() {
 fn a_crash_that_ends_with_a_restart_is_not_attributed_to_approvers() {
     let mut site = Site::new(asking(FailoverApproval::Always));
     let sim = site.bench.agents.get_mut("a").unwrap();
-    crate::agent::tests::does(&crate::agent::AgentStep::Kill, &mut sim.notebook, &mut sim.world);
+    crate::agent::tests::does(&crate::agent::AgentStep::Kill, &mut sim.state_file, &mut sim.world);
     sim.world.is_start_accepted = false;
     site.run(10_000);
     assert_eq!(site.bench.proposals(), ["AskFirst", "CloseFence"]);

@@ -74,7 +74,7 @@ pub fn spec(mode: ReplicationMode) -> ServiceSpec {
 
 /// One instance with its agent.
 pub struct Sim {
-    pub notebook: AgentState,
+    pub state_file: AgentState,
     pub world: InstanceSnapshot,
     pub wal: Position,
     /// Its host is cut off: no message leaves or reaches it. What runs goes on.
@@ -237,7 +237,7 @@ impl Bench {
         };
         let agent_state = AgentState { boot: 1, disk, ..AgentState::default() };
         let sim = Sim {
-            notebook: agent_state,
+            state_file: agent_state,
             world,
             wal,
             cut: false,
@@ -432,7 +432,7 @@ impl Bench {
             .filter(|(_, sim)| {
                 sim.world.run == ServerRunState::Primary && sim.world.accepts_clients
             })
-            .filter(|(_, sim)| sim.notebook.led == epoch)
+            .filter(|(_, sim)| sim.state_file.led == epoch)
             .collect();
         assert!(open.len() <= 1, "S1: two are open under {epoch}");
         for (who, sim) in open {
@@ -445,7 +445,7 @@ impl Bench {
         let open = self.agents.iter().filter(|(_, sim)| {
             sim.world.run == ServerRunState::Primary
                 && sim.world.accepts_clients
-                && sim.notebook.led == self.role().epoch
+                && sim.state_file.led == self.role().epoch
         });
         open.map(|(name, _)| *name).collect()
     }

@@ -37,7 +37,7 @@ fn misses(seen: &mut Observation) {
 }
 
 /// Looks after `ms`; returns whether the leader calls.
-fn look(bench: &mut Bench, ms: u64) -> bool {
+fn poll(bench: &mut Bench, ms: u64) -> bool {
     bench.now += ms;
     let calls = !bench.decide().services_to_wake.is_empty();
     if calls {
@@ -49,7 +49,7 @@ fn look(bench: &mut Bench, ms: u64) -> bool {
 #[test]
 fn silence_alone_wakes_no_agent_and_starts_no_failover() {
     let mut bench = resting();
-    assert!((0..100).all(|_| !look(&mut bench, 20)));
+    assert!((0..100).all(|_| !poll(&mut bench, 20)));
     assert_eq!(bench.proposals(), [""; 0]);
 }
 
@@ -58,14 +58,14 @@ fn a_primary_that_a_standby_misses_is_fenced_only_if_it_misses_the_call_too() {
     for answers in [true, false] {
         let mut bench = resting();
         bench.says("b", misses);
-        assert!(look(&mut bench, 0));
-        assert!(look(&mut bench, 180), "the call is repeated");
+        assert!(poll(&mut bench, 0));
+        assert!(poll(&mut bench, 180), "the call is repeated");
         assert_eq!(bench.proposals(), [""; 0]);
         bench.says("c", misses);
         if answers {
             bench.says("a", |seen| seen.idle_interval_ms = 0);
         }
-        look(&mut bench, 1);
+        poll(&mut bench, 1);
         assert_eq!(bench.proposals() == ["OpenFence"], !answers);
     }
 }
@@ -75,10 +75,10 @@ fn no_fence_counts_on_a_standby_that_is_only_presumed_alive() {
     let mut bench = resting();
     bench.says("a", |seen| (seen.run_state, seen.idle_interval_ms) = (ServerRunState::Down, 0));
     bench.says("b", misses);
-    assert!(look(&mut bench, 0));
+    assert!(poll(&mut bench, 0));
     assert_eq!(bench.proposals(), [""; 0]);
     bench.says("c", misses);
-    look(&mut bench, 1);
+    poll(&mut bench, 1);
     assert_eq!(bench.proposals(), ["OpenFence"]);
 }
 
@@ -121,7 +121,7 @@ fn agents_may_rest_again_after_work_and_after_a_switchover() {
 }
 
 #[test]
-fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
+fn agents_skip_heartbeats_only_where_calls_and_leases_allow_it() {
     let of = |spec, level| allowed(&Bench::established_at(spec, level));
     assert_eq!(of(spec(ReplicationMode::Quorum), FEATURE_LEVEL), [580, 1_160]);
     assert_eq!(of(spec(ReplicationMode::Quorum), IDLE_POLLING_LEVEL - 1), [0, 0]);

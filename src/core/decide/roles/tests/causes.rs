@@ -49,11 +49,11 @@ fn agents_that_fall_silent_when_their_certificates_expire_are_not_reported_as_de
         }
         bench.decide_for(&[], 60_000);
         let found = Watched::settled(bench);
-        let wanted = match is_named {
+        let expected = match is_named {
             true => vec!["health_certificate_expired"; 3],
             false => vec!["health_all_silent", "health_silent"],
         };
-        assert_eq!((facts(&found), found.severity()), (wanted, Severity::Critical));
+        assert_eq!((facts(&found), found.severity()), (expected, Severity::Critical));
         assert_eq!(found.problems[0].next.code() == Some("next_renew_agent"), is_named);
     }
 }

@@ -77,8 +77,10 @@ impl Bench {
             if order.stage == CutoverPhase::Swap && order.goal != CutoverGoal::Back {
                 sim.wal.end = order.staged.end;
             }
-            let (nonce, said) =
-                (Nonce(sim.notebook.disk), CutoverPhaseStatus::Done { notes: Vec::new(), staged });
+            let (nonce, said) = (
+                Nonce(sim.state_file.disk),
+                CutoverPhaseStatus::Done { notes: Vec::new(), staged },
+            );
             let report = CutoverReport { id: order.id, stage: order.stage, nonce, said };
             self.change(&agent(who), CutoverChange::Report(report));
         }
@@ -372,12 +374,12 @@ impl Bench {
     }
 
     fn choices(&self) -> (Option<u32>, Option<String>) {
-        let told = build_instruction(
+        let instruction = build_instruction(
             &InstructionRows::from_state(&self.state, &service()),
             &name("b"),
             SessionId(0),
         );
-        let order = told.unwrap().cutover.unwrap();
+        let order = instruction.unwrap().cutover.unwrap();
         (order.history.map(|it| it.timeline), order.backup)
     }
 }

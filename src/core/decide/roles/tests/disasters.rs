@@ -3,8 +3,8 @@
 
 use regent_formats::Format;
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use super::drills::{KILL, Site, plan};
 use super::regions::over_regions;
 use crate::authz::Principal;

@@ -140,10 +140,10 @@ impl Clinic {
     }
 
     #[track_caller]
-    fn finds(&self, wanted: &[&str]) {
+    fn finds(&self, expected: &[&str]) {
         let mut found = self.labels();
         found.retain(|it| !USUAL.contains(&it.as_str()));
-        assert_eq!(found, wanted);
+        assert_eq!(found, expected);
     }
 
     fn target(&mut self, targets: TierTargets) -> &mut Self {
@@ -195,7 +195,7 @@ fn the_explicit_fence_waiver_is_recommended_until_it_is_set() {
 }
 
 #[test]
-fn each_flaw_that_an_agent_reports_is_one_finding() {
+fn each_problem_that_an_agent_reports_is_one_finding() {
     let mut it = Clinic::sound();
     let plants: [(&str, Plant); 10] = [
         ("note clone_replaces_data", |seen| {
@@ -219,10 +219,10 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
             seen.restore_windows.as_mut().unwrap().windows.insert(0, (WallMs(0), WallMs(0)))
         }),
     ];
-    for (wanted, plant) in plants {
-        it.plant(200, "a", plant).finds(&[wanted]);
+    for (expected, plant) in plants {
+        it.plant(200, "a", plant).finds(&[expected]);
     }
-    for (wanted, kind) in [
+    for (expected, kind) in [
         ("critical disk_full", ConditionKind::DiskFull),
         ("warning archive_gap", ConditionKind::ArchiveGap),
         ("critical backup_damaged", ConditionKind::BackupDamaged),
@@ -234,7 +234,7 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
         ("critical writes_down", ConditionKind::WritesRefused),
     ] {
         let held = InstanceCondition::new(kind, 0, "the agent's words");
-        it.plant(200, "a", |seen| seen.conditions = vec![held.clone()]).finds(&[wanted]);
+        it.plant(200, "a", |seen| seen.conditions = vec![held.clone()]).finds(&[expected]);
     }
     it.plant(200, "a", |seen| seen.test_commit = None).finds(&["warning writes_unknown"]);
     it.run(200).restart("b", FencerGuarantee::Weak);
@@ -293,7 +293,7 @@ fn an_area_with_the_primary_and_most_voters_is_a_single_point() {
 
 #[test]
 fn the_voters_need_a_leader_a_spare_and_separate_places() {
-    for (places, wanted) in [
+    for (places, expected) in [
         ("ea1 ub2 xc3", ""),
         ("ea1 eb2 ec3", "note nodes_colocated"),
         ("ea1 eb2 uc3", "warning nodes_colocated"),
@@ -305,7 +305,7 @@ fn the_voters_need_a_leader_a_spare_and_separate_places() {
         ("ea1 ub2-", "warning node_down, critical no_leader"),
     ] {
         let found = examine_voters(&voters(places)).into_iter().map(DoctorFinding::Cluster);
-        assert_eq!(Vec::from_iter(found.map(|it| label(&it))).join(", "), wanted, "{places}");
+        assert_eq!(Vec::from_iter(found.map(|it| label(&it))).join(", "), expected, "{places}");
     }
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use super::regions::over_regions;
 use crate::authz::Principal;
 use crate::calendar::{TimeSpan, WindowSchedule};
@@ -122,7 +122,7 @@ impl Site {
         {
             crate::agent::tests::does(
                 &crate::agent::AgentStep::Kill,
-                &mut sim.notebook,
+                &mut sim.state_file,
                 &mut sim.world,
             );
             sim.world.is_start_accepted = false;
@@ -234,7 +234,7 @@ fn whatever_ends_a_drill_the_primary_goes_home() {
 }
 
 #[test]
-fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
+fn a_drill_does_not_switch_back_if_the_old_primary_is_gone_or_an_operator_aborts() {
     let cases: [(Happens, DrillOutcome, &str); 2] = [
         (|it| it.bench.cut(&["a"], true, 0), DrillOutcome::Interrupted, "a is not reporting"),
         (|it| it.abort(true), DrillOutcome::Aborted, "enough"),

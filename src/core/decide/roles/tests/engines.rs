@@ -268,7 +268,7 @@ fn a_switchover_loses_nothing_or_asks() {
 }
 
 #[test]
-fn a_candidate_whose_last_look_is_older_than_its_receipt_is_promoted() {
+fn a_candidate_whose_last_poll_predates_its_fence_acknowledgement_is_promoted() {
     let mut rig = Rig::new(declared(EngineKind::Driver));
     rig.hosts[2].blind_until = rig.bench.now + 1_000;
     rig.plan(2);

@@ -71,15 +71,15 @@ fn standbys_are_cut_when_the_primary_has_resigned_and_not_before() {
 
 #[test]
 fn who_is_expected_is_who_is_granted_where_all_hold_the_same() {
-    let told = |bench: &Bench| {
+    let reported = |bench: &Bench| {
         predicted_primary(&spec(ReplicationMode::Quorum), bench.role()).map(ToString::to_string)
     };
     for to in [Some("c"), None] {
         let mut bench = Bench::established(spec(ReplicationMode::Quorum));
-        assert_eq!(told(&bench), None, "nothing is open");
+        assert_eq!(reported(&bench), None, "nothing is open");
         bench.switchover(to);
         let next = to.unwrap_or("b");
-        assert_eq!(told(&bench).as_deref(), Some(next));
+        assert_eq!(reported(&bench).as_deref(), Some(next));
         bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
         for other in OTHERS {
             bench.receipt(other, FenceAckKind::Recruited, Some(100_000), true);
@@ -88,7 +88,7 @@ fn who_is_expected_is_who_is_granted_where_all_hold_the_same() {
         assert_eq!(bench.holder(), next);
     }
     let bench = failing(ReplicationMode::Quorum, OnViolation::Refuse);
-    assert_eq!(told(&bench).as_deref(), Some("b"));
+    assert_eq!(reported(&bench).as_deref(), Some("b"));
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn stragglers_are_waited_for_a_moment() {
 }
 
 #[test]
-fn people_are_asked_once_about_the_best_after_proofs_had_time_if_the_policy_says_so() {
+fn the_policy_can_request_one_approval_for_the_best_candidate_after_waiting_for_proofs() {
     for (violation, asks) in [(OnViolation::Ask, true), (OnViolation::Refuse, false)] {
         let mut bench = failing(ReplicationMode::Lease, violation);
         bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
@@ -241,7 +241,7 @@ fn a_denial_stands_and_nobody_else_is_asked_about() {
 }
 
 #[test]
-fn a_loss_stands_still_once_the_old_primary_is_out_so_that_people_have_time_to_answer() {
+fn the_loss_stops_growing_once_the_old_primary_is_fenced_so_approvers_have_time() {
     let mut spec = spec(ReplicationMode::Lease);
     spec.policy.loss_bound.max_ms = 0;
     let mut bench = Bench::established(spec);

@@ -5,7 +5,7 @@ use super::bench::*;
 use super::outs::with_a_running_hook;
 use super::permits::settle;
 use super::regions::over_regions;
-use super::restarts::{ALL, RESTART, ask, told};
+use super::restarts::{ALL, RESTART, ask, instructed};
 use crate::authz::Principal;
 use crate::command::{ClusterCommand, Expect, RoleCommand, SpecCommand, StateCommand};
 use crate::decide::forecast::{
@@ -111,7 +111,7 @@ fn a_restart_takes_a_delayed_standby_after_the_other_standbys() {
     let delayed = InstanceCondition::new(ConditionKind::ReplayDelayed, 0, "");
     bench.says("b", |seen| seen.conditions.push(delayed));
     ask(&mut bench, RESTART, &[]);
-    assert_eq!(told(&bench), ["c"]);
+    assert_eq!(instructed(&bench), ["c"]);
 }
 
 #[test]

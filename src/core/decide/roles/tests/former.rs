@@ -3,8 +3,8 @@
 
 use regent_formats::Format;
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use super::regions::over_regions;
 use super::summaries::Watched;
 use crate::agent::{AgentState, DataDirState, StartupRole};
@@ -301,7 +301,7 @@ fn an_empty_host_under_the_name_of_a_later_primary_proves_nothing() {
     let mut bench = restored_after_a_failover(OnViolation::Ask);
     bench.declare_only(&["a", "b"]);
     let host = bench.agents.get_mut("b").unwrap();
-    (host.notebook, host.world.run) =
+    (host.state_file, host.world.run) =
         (AgentState { boot: 1, disk: 12, ..AgentState::default() }, ServerRunState::Down);
     (host.world.data, host.world.accepts_clients, host.cut) = (DataDirState::Empty, false, false);
     bench.open_again("b", 0, None);
@@ -416,12 +416,12 @@ pub fn a_copy_of_the_primary_on_another_disk_does_not_pass_for_the_primary() {
         bench.restore(backup, &declared[..declared.len() - 1]);
         bench.declare_only(declared);
         let copy = bench.agents.get_mut("c").unwrap();
-        (copy.notebook.disk, copy.notebook.boot) = (13, 0);
+        (copy.state_file.disk, copy.state_file.boot) = (13, 0);
         (copy.world.run, copy.world.accepts_clients, copy.cut) =
             (ServerRunState::Down, false, false);
         bench.facts.clear();
         bench.present_data("c");
-        bench.agents.get_mut("c").unwrap().notebook.boot = 1;
+        bench.agents.get_mut("c").unwrap().state_file.boot = 1;
         if do_all_report {
             bench.run(LONG_MS);
             assert_eq!(bench.operation().out, Some(FencingProof::QuorumRevoked));

@@ -14,7 +14,7 @@ fn has(kind: ConditionKind, since_ms: u64) -> impl Fn(&mut Observation) {
 }
 
 #[test]
-fn blocked_writes_and_refused_logins_are_told_and_move_nothing() {
+fn blocked_writes_and_refused_logins_are_reported_and_cause_no_failover() {
     use ConditionKind::*;
     for (kind, verdict) in [
         (CommitsWait, "WritesBlocked"),
@@ -48,7 +48,7 @@ fn a_stall_of_shared_storage_moves_no_role() {
 }
 
 #[test]
-fn a_primary_whose_disk_stays_full_is_replaced_where_another_has_room_and_nothing_is_lost() {
+fn a_primary_whose_disk_stays_full_is_replaced_without_loss_if_a_standby_has_space() {
     for (mode, since_ms, others_full, moves) in [
         (ReplicationMode::Quorum, 14_000, false, false),
         (ReplicationMode::Quorum, 15_000, true, false),
@@ -63,8 +63,8 @@ fn a_primary_whose_disk_stays_full_is_replaced_where_another_has_room_and_nothin
         bench.decide_for(&ALL, 500);
         let proposals = bench.proposals();
         assert_eq!(proposals, ["OpenFence"][..usize::from(moves)], "{:?}", bench.lines);
-        let told = if moves { "PrimaryStalled" } else { "WritesBlocked: a: the cause" };
-        assert!(bench.lines.iter().any(|line| line.contains(told)), "{:?}", bench.lines);
+        let reported = if moves { "PrimaryStalled" } else { "WritesBlocked: a: the cause" };
+        assert!(bench.lines.iter().any(|line| line.contains(reported)), "{:?}", bench.lines);
     }
 }
 

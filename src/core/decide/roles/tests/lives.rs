@@ -108,7 +108,7 @@ fn a_candidate_behind_a_recruit_that_is_never_promoted_fetches_from_it_and_loses
 }
 
 #[test]
-fn a_fetch_that_brings_nothing_for_3_s_is_given_up_and_people_are_asked() {
+fn a_fetch_without_progress_for_3_s_is_abandoned_and_approval_is_requested() {
     let mut bench = ahead_is_never_promoted();
     bench.run(3_000);
     assert!(bench.operation().approval.is_none(), "it still tries");

@@ -49,7 +49,7 @@ fn only_the_original_host_of_a_waived_primary_proves_in_the_next_failover_that_i
             let replace =
                 RoleCommand::ReplaceInstance { instance: name("a"), reason: "lost".into() };
             bench.apply(StateCommand::Role(service(), replace));
-            bench.agents.get_mut("a").unwrap().notebook.disk = 11;
+            bench.agents.get_mut("a").unwrap().state_file.disk = 11;
             bench.open_again("a", 0, None);
         }
         fail(&mut bench);
@@ -61,7 +61,7 @@ fn only_the_original_host_of_a_waived_primary_proves_in_the_next_failover_that_i
 }
 
 #[test]
-fn people_are_asked_about_the_next_candidate_too_and_told_what_is_still_open() {
+fn the_next_candidate_needs_approval_too_and_the_request_lists_outstanding_risks() {
     let mut bench = after_a_waiver();
     fail(&mut bench);
     bench.receipt("c", FenceAckKind::Recruited, Some(80_000), true);

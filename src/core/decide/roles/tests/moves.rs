@@ -1,7 +1,7 @@
 //! Tests how the Raft leader carries out evacuations and failbacks.
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use crate::authz::{AccessRole, Principal};
 use crate::command::{MoveCommand, StateCommand};
 use crate::spec::ReplicationMode;
@@ -45,7 +45,7 @@ pub fn a_failover_avoids_a_closed_zone_until_the_failback() {
 
 #[test]
 fn a_finished_evacuation_keeps_its_outcome_after_the_failback() {
-    for (ms, wanted) in [(3_000, "move_complete"), (0, "ended_by_move")] {
+    for (ms, expected) in [(3_000, "move_complete"), (0, "ended_by_move")] {
         let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         assert_eq!(begin(&mut bench, MoveKind::Planned, "", "z1"), "");
         bench.run(ms);
@@ -53,7 +53,7 @@ fn a_finished_evacuation_keeps_its_outcome_after_the_failback() {
         let id = *bench.state.moves().keys().next().unwrap();
         assert_eq!(
             crate::decide::summary::move_outcome(&bench.state, id).unwrap().code(),
-            Some(wanted)
+            Some(expected)
         );
     }
 }

@@ -2,7 +2,7 @@
 //! that rule must then fail.
 
 use super::{
-    abroad, answers, asking, calls, disasters, former, held_routes, last_copy, moves, outs,
+    answers, asking, calls, cross_region, disasters, former, held_routes, last_copy, moves, outs,
     outside, permits, regions, relays, rounds, windows, witnesses,
 };
 use crate::agent::hold::tests::{Event, keeps_its_word};
@@ -14,8 +14,14 @@ use crate::mutant::{Mutant, with};
 
 #[test]
 fn a_limit_binds_though_the_policy_drops_it_just_before_the_cut() {
-    use Event::{Passes, Renews, Told};
-    keeps_its_word(&[Passes(1), Told(4_000), Renews(true, true), Told(0), Passes(9_000)]);
+    use Event::{Instructed, Passes, Renews};
+    keeps_its_word(&[
+        Passes(1),
+        Instructed(4_000),
+        Renews(true, true),
+        Instructed(0),
+        Passes(9_000),
+    ]);
 }
 
 #[test]
@@ -28,7 +34,7 @@ fn each_rule_left_out_fails_its_test() {
                 outs::time_proves_nothing_of_an_agent_that_started_after_the_last_renewal
             }
             Mutant::HoldOfEachRun => outs::time_proves_nothing_if_an_earlier_fencer_had_no_limit,
-            Mutant::VotesCounted => answers::two_of_three_people_decide_and_each_counts_once,
+            Mutant::VotesCounted => answers::two_of_three_approvers_decide_and_each_counts_once,
             Mutant::TwoPerson => answers::the_requester_cannot_approve_with_another_certificate,
             Mutant::CeilingsBind => {
                 answers::a_candidate_that_holds_less_than_was_shown_makes_the_approval_void
@@ -37,13 +43,13 @@ fn each_rule_left_out_fails_its_test() {
                 answers::neither_an_answer_nor_a_grant_counts_after_the_expiry
             }
             Mutant::DenialStays => {
-                abroad::a_denial_holds_against_the_policy_until_the_primary_renews
+                cross_region::a_denial_holds_against_the_policy_until_the_primary_renews
             }
             Mutant::RenewalWithdraws => {
-                abroad::a_line_that_heals_withdraws_the_question_and_stops_no_primary
+                cross_region::a_line_that_heals_withdraws_the_question_and_stops_no_primary
             }
             Mutant::HolderFirst => {
-                abroad::an_old_primary_that_returns_under_the_fence_goes_before_the_approved_loss
+                cross_region::an_old_primary_that_returns_under_the_fence_goes_before_the_approved_loss
             }
             Mutant::PolicyGuarded => answers::one_person_cannot_weaken_a_policy_that_needs_two,
             Mutant::HookVerified => outs::only_a_hook_that_verified_the_host_to_be_off_is_a_proof,
@@ -87,13 +93,13 @@ fn test_of_placement(mutant: Mutant) -> fn() {
             voters::only_three_regions_of_which_none_has_half_survive_a_region
         }
         Mutant::LeaderMovesWhenIdle => {
-            voters::the_leader_goes_to_a_preferred_region_after_a_calm_time_unless_it_is_closed
+            voters::leadership_moves_to_a_preferred_region_after_a_stable_period_unless_it_is_closed
         }
         Mutant::CatchUpFirst | Mutant::StandbysCatchUp => {
             regions::a_switchover_waits_until_the_candidate_and_its_standby_have_replayed
         }
         Mutant::LossUntilHoldEnds => {
-            abroad::a_line_that_heals_withdraws_the_question_and_stops_no_primary
+            cross_region::a_line_that_heals_withdraws_the_question_and_stops_no_primary
         }
         Mutant::FailoverAvoidsClosed => moves::a_failover_avoids_a_closed_zone_until_the_failback,
         Mutant::MoveAvoidsClosed => move_plans::a_service_that_cannot_move_says_why,

@@ -1,8 +1,8 @@
 //! Tests two ways to prove that an old primary has stopped: the expiry of its failsafe time limit,
 //! and a fence hook.
 
-use super::abroad::{LIMIT_MS, limited, refusal};
 use super::bench::*;
+use super::cross_region::{LIMIT_MS, limited, refusal};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
     ExpiredSession, Renewal, RenewalWithReport, RoleCommand, SessionCommand, StateCommand,

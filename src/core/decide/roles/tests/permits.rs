@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use regent_formats::Format;
 
 use super::bench::*;
-use super::restarts::{ALL, RESTART, ask, starts, told};
+use super::restarts::{ALL, RESTART, ask, instructed, starts};
 use crate::agent::instruct::{InstructionRows, build_instruction};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
@@ -109,15 +109,19 @@ fn instances_restart_one_by_one_and_the_old_primary_once() {
     let mut bench = three(ReplicationMode::Quorum);
     ask(&mut bench, RESTART, &[]);
     for standby in ["b", "c"] {
-        assert_eq!(told(&bench), [standby], "{:#?}", bench.lines);
+        assert_eq!(instructed(&bench), [standby], "{:#?}", bench.lines);
         finish(&mut bench, standby);
     }
-    assert!(told(&bench).is_empty() && bench.operation().kind.is_planned(), "{:#?}", bench.lines);
+    assert!(
+        instructed(&bench).is_empty() && bench.operation().kind.is_planned(),
+        "{:#?}",
+        bench.lines
+    );
     bench.switchover(None);
     while bench.holder() == "a" {
         bench.tick();
     }
-    assert_eq!(told(&bench), ["a"], "the order comes with the grant");
+    assert_eq!(instructed(&bench), ["a"], "the order comes with the grant");
 }
 
 #[test]
@@ -132,7 +136,7 @@ fn no_instance_stops_beside_a_dead_standby_and_the_work_says_why() {
                 waits_for(&mut bench),
                 format!("before {who} can stop, c must be streaming and caught up")
             );
-            assert!(told(&bench).is_empty());
+            assert!(instructed(&bench).is_empty());
         }
     }
 }
@@ -165,13 +169,13 @@ fn the_order_for_the_primary_does_not_follow_the_role() {
     let mut bench = three(ReplicationMode::Quorum);
     bench.says("a", |seen| seen.restart_lowers_setting = true);
     ask(&mut bench, RESTART, &[]);
-    assert_eq!(told(&bench), ["a"]);
+    assert_eq!(instructed(&bench), ["a"]);
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
     assert_eq!(permitted(&bench), None, "the fence's own entry revokes it");
     for _ in 0..1_000 {
         bench.tick();
-        assert!(told(&bench).iter().all(|who| *who == "a"), "{:#?}", bench.lines);
+        assert!(instructed(&bench).iter().all(|who| *who == "a"), "{:#?}", bench.lines);
     }
     assert_ne!(bench.holder(), "a");
     assert_eq!(work(&bench).waits_for, Some(reason!(not_heard, name = name("a"))));
@@ -185,11 +189,11 @@ fn a_standby_that_returns_restarts_after_the_primary_that_lowers_a_setting() {
     starts(&mut bench, "c");
     bench.says("a", |seen| seen.restart_lowers_setting = true);
     ask(&mut bench, RESTART, &[]);
-    assert!(told(&bench).is_empty(), "its next start would count, with the higher value");
+    assert!(instructed(&bench).is_empty(), "its next start would count, with the higher value");
     bench.says("a", |seen| seen.senders.clone_from(&well[0].senders));
     bench.says("c", |seen| seen.clone_from(&well[1]));
     bench.decide_for(&ALL, 1_000);
-    assert_eq!(told(&bench), ["a"]);
+    assert_eq!(instructed(&bench), ["a"]);
 }
 
 pub(super) fn the_entry_that_loses_a_standby_revokes_the_permit() {
@@ -206,9 +210,9 @@ pub(super) fn the_entry_that_loses_a_standby_revokes_the_permit() {
     for lose in [leaves_the_set as fn(&mut Bench), ends_its_session] {
         let mut bench = three(ReplicationMode::Quorum);
         ask(&mut bench, RESTART, &["b"]);
-        assert_eq!(told(&bench), ["b"]);
+        assert_eq!(instructed(&bench), ["b"]);
         lose(&mut bench);
-        assert!(told(&bench).is_empty());
+        assert!(instructed(&bench).is_empty());
     }
 }
 
@@ -220,7 +224,7 @@ fn the_loss_of_a_standby_revokes_the_permit_in_the_log_or_by_the_leader() {
     ask(&mut bench, RESTART, &["b"]);
     starts(&mut bench, "c");
     bench.decide_for(&ALL, 600);
-    assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+    assert!(instructed(&bench).is_empty(), "{:#?}", bench.lines);
 }
 
 #[test]
@@ -236,11 +240,11 @@ fn a_standby_that_does_not_come_back_keeps_the_permit_and_its_repair_replaces_th
     starts(&mut bench, "b");
     bench.says("b", |seen| has(seen, ConditionKind::StartsFail));
     assert!(waits_for(&mut bench).starts_with("b has failed to come back up"));
-    assert_eq!(told(&bench), ["b"]);
+    assert_eq!(instructed(&bench), ["b"]);
 
     assert!(matches!(bench.apply(reinit), Reply::Done { .. }));
     bench.decide_for(&ALL, 2_500);
-    assert_eq!((told(&bench), work(&bench).kind), (vec!["b"], REINIT));
+    assert_eq!((instructed(&bench), work(&bench).kind), (vec!["b"], REINIT));
     let record = &bench.state.operation_records()[&(Some(service()), rolling)];
     assert!(record.end.as_ref().unwrap().why.to_string().contains("replaced it"), "{record:?}");
 }
@@ -254,7 +258,7 @@ fn an_override_passes_the_check_until_the_primary_changes() {
         MaintenanceCommand::Force { kind: RESTART, instances: [].into(), reason: "why".into() };
     bench.apply(StateCommand::Work(service(), force));
     bench.decide_for(&ALL, 2_500);
-    assert_eq!(told(&bench), ["b"]);
+    assert_eq!(instructed(&bench), ["b"]);
     let mut later = bench.role().clone();
     later.epoch.revision = bench.state.revision();
     let waits = || StopCheckResult::Waits(reason!(set_changes));
@@ -290,11 +294,11 @@ fn standbys_try_the_restart_first_while_no_agent_can_log_in() {
     assert!(waits_for(&mut bench).contains("b, c must be streaming"), "{:#?}", bench.lines);
     ask(&mut bench, RESTART, &[]);
     for (who, well) in cured {
-        assert_eq!(told(&bench), [who], "{:#?}", bench.lines);
+        assert_eq!(instructed(&bench), [who], "{:#?}", bench.lines);
         bench.says(who, |seen| *seen = well);
         finish(&mut bench, who);
     }
-    assert_eq!((told(&bench), bench.holder()), (vec!["a"], "a"), "{:#?}", bench.lines);
+    assert_eq!((instructed(&bench), bench.holder()), (vec!["a"], "a"), "{:#?}", bench.lines);
 }
 
 #[test]
@@ -316,7 +320,7 @@ fn upgrade(bench: &mut Bench, who: &str) {
         nonce: row.nonce,
         boot: row.boot,
         disk: row.disk,
-        seen: bench.agents[who].notebook.directive_number(),
+        seen: bench.agents[who].state_file.directive_number(),
         data: row.data,
         fencer: FencerGuarantee::Armed,
         run: Nonce(0),
@@ -329,12 +333,12 @@ fn upgrade(bench: &mut Bench, who: &str) {
 }
 
 fn names(bench: &Bench) -> Vec<String> {
-    let told = build_instruction(
+    let instructed = build_instruction(
         &InstructionRows::from_state(&bench.state, &service()),
         &name("a"),
         SessionId(0),
     );
-    told.unwrap().stream_names.into_values().skip(1).collect()
+    instructed.unwrap().stream_names.into_values().skip(1).collect()
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn the_fence_of_a_switchover_waits_for_the_checkpoint_and_goes_on_under_its_numb
 }
 
 #[test]
-fn a_checkpoint_without_an_end_is_given_up_and_nobody_was_told_anything() {
+fn a_checkpoint_that_never_ends_is_abandoned_and_no_directive_changes() {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     announce(&mut bench, None);
     let before = bench.role().clone();

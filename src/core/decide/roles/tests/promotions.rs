@@ -38,7 +38,7 @@ fn is_fenced_within(bench: &mut Bench, fresh: &[&str], ms: u64) -> bool {
 }
 
 #[test]
-fn a_primary_that_waits_for_a_recovering_standby_stays_and_people_are_told() {
+fn a_primary_that_waits_for_a_recovering_standby_stays_and_the_wait_is_reported() {
     for run in [ServerRunState::Starting, ServerRunState::Rebuilding] {
         let mut bench = waits_for_c(run);
         assert!(!is_fenced_within(&mut bench, &ALL, 120_000), "{:#?}", bench.lines);

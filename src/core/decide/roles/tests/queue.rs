@@ -79,12 +79,14 @@ fn a_new_leader_waits_less_for_the_agent_of_a_primary_that_refuses_each_standby(
 fn under_a_fence_a_standby_expects_the_other_standbys_as_its_upstream() {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let next = |bench: &Bench, who| {
-        let told = build_instruction(
+        let instruction = build_instruction(
             &InstructionRows::from_state(&bench.state, &service()),
             &name(who),
             SessionId(0),
         );
-        Vec::from_iter(told.unwrap().likely_next_upstreams(&name(who)).map(ToString::to_string))
+        Vec::from_iter(
+            instruction.unwrap().likely_next_upstreams(&name(who)).map(ToString::to_string),
+        )
     };
     bench.switchover(None);
     assert_eq!(next(&bench, "c"), ["b"]);

@@ -161,13 +161,13 @@ pub fn the_primary_stays_in_its_regions() {
 #[test]
 pub fn without_the_other_region_its_last_member_leaves_only_if_the_policy_degrades() {
     use crate::spec::TooFewSync::{Block, Degrade};
-    for (on_too_few, wanted) in [(Block, (vec!["b", "c"], 2)), (Degrade, (vec!["b"], 1))] {
+    for (on_too_few, expected) in [(Block, (vec!["b", "c"], 2)), (Degrade, (vec!["b"], 1))] {
         let mut spec = over_regions(SyncScope::Regions);
         spec.policy.on_too_few_sync = on_too_few;
         let mut bench = Bench::established(spec);
         bench.agents.get_mut("c").unwrap().cut = true;
         bench.run(5_000);
-        assert_eq!(members(&bench), wanted);
+        assert_eq!(members(&bench), expected);
         bench.agents.get_mut("c").unwrap().cut = false;
         bench.run(20_000);
         assert_eq!(members(&bench), (vec!["b", "c"], 2));
@@ -205,7 +205,7 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
 }
 
 #[test]
-fn below_the_level_of_early_questions_people_are_told_how_to_leave_a_region() {
+fn below_the_early_approval_level_operators_are_shown_how_to_leave_a_region() {
     let level = crate::state::version::PLACEMENT_LEVEL;
     let mut bench = Bench::established_at(over_regions(SyncScope::Region), level);
     for gone in ["a", "b"] {
@@ -213,8 +213,8 @@ fn below_the_level_of_early_questions_people_are_told_how_to_leave_a_region() {
     }
     bench.run(3_000);
     assert!(bench.proposals().is_empty(), "no region is left by itself");
-    let told = |line: &String| line.contains("`regent failover s --to c`");
-    assert!(bench.lines.iter().any(told), "{:#?}", bench.lines);
+    let reported = |line: &String| line.contains("`regent failover s --to c`");
+    assert!(bench.lines.iter().any(reported), "{:#?}", bench.lines);
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) });
     bench.run(5_000);
     let asked = bench.operation().approval.clone().unwrap();
@@ -227,7 +227,7 @@ fn a_region_that_is_older_than_the_policy_wants_is_reported() {
     let mut spec = over_regions(SyncScope::Region);
     spec.policy.placement.rpo_ms = 2_000;
     let mut bench = Bench::established(spec);
-    let told = |bench: &Bench| bench.lines.iter().any(|line| line.contains("RegionBehind"));
+    let reported = |bench: &Bench| bench.lines.iter().any(|line| line.contains("RegionBehind"));
     let write = |bench: &mut Bench, whom: &[&str], ms: u64| {
         for _ in 0..ms / 100 {
             for who in whom {
@@ -237,11 +237,11 @@ fn a_region_that_is_older_than_the_policy_wants_is_reported() {
         }
     };
     write(&mut bench, &["a", "b", "c"], 4_000);
-    assert!(!told(&bench), "{:?}", bench.lines);
+    assert!(!reported(&bench), "{:?}", bench.lines);
     write(&mut bench, &["a", "b"], 1_500);
-    assert!(!told(&bench), "it is 1.5 s old");
+    assert!(!reported(&bench), "it is 1.5 s old");
     write(&mut bench, &["a", "b"], 1_000);
-    assert!(told(&bench), "{:?}", bench.lines);
+    assert!(reported(&bench), "{:?}", bench.lines);
     assert!(bench.proposals().is_empty());
 }
 

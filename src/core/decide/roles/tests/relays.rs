@@ -45,13 +45,14 @@ fn bench(mode: ReplicationMode, change: impl FnOnce(&mut ServiceSpec)) -> Bench 
 
 fn chain(bench: &Bench) -> String {
     let session = bench.role().instances[&name("a")].session;
-    let told = build_instruction(
+    let instruction = build_instruction(
         &InstructionRows::from_state(&bench.state, &service()),
         &name("a"),
         session,
     )
     .unwrap();
-    Vec::from_iter(told.relays.iter().map(|(standby, relay)| format!("{relay}>{standby}"))).concat()
+    Vec::from_iter(instruction.relays.iter().map(|(standby, relay)| format!("{relay}>{standby}")))
+        .concat()
 }
 
 fn choice(bench: &Bench) -> StateCommand {

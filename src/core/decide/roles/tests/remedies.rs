@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use super::regions::over_regions;
 use super::summaries::Watched;
 use crate::authz::{AccessRole, Principal};
@@ -138,7 +138,7 @@ impl Bench {
         let sim = self.agents.get_mut(who).unwrap();
         (sim.cut, sim.world.run) = (false, ServerRunState::Down);
         (sim.world.data, sim.world.has_receiver) = (crate::agent::DataDirState::Empty, false);
-        sim.notebook = crate::agent::AgentState { boot: 1, disk, ..Default::default() };
+        sim.state_file = crate::agent::AgentState { boot: 1, disk, ..Default::default() };
         self.open_again(who, 0, None);
     }
 

@@ -40,12 +40,12 @@ pub(super) fn starts(bench: &mut Bench, who: &str) {
 fn restarting() -> Bench {
     let mut bench = before_permits(ReplicationMode::Quorum);
     begin(&mut bench);
-    assert_eq!(told(&bench), ["b", "c"]);
+    assert_eq!(instructed(&bench), ["b", "c"]);
     bench
 }
 
 /// The instances that are told to restart.
-pub(super) fn told(bench: &Bench) -> Vec<&'static str> {
+pub(super) fn instructed(bench: &Bench) -> Vec<&'static str> {
     let rows = InstructionRows::from_state(&bench.state, &service());
     let has_work = |who: &&str| {
         build_instruction(&rows, &name(who), SessionId(0)).unwrap().maintenance_task.is_some()
@@ -64,12 +64,12 @@ fn a_standby_whose_starts_fail_holds_the_restart_up_until_it_streams() {
     });
     for ms in [1_000, 70_000] {
         bench.decide_for(&ALL, ms);
-        assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+        assert!(instructed(&bench).is_empty(), "{:#?}", bench.lines);
     }
     assert!(bench.lines.iter().any(|it| it.contains("b must be streaming")), "{:#?}", bench.lines);
     bench.says("b", |seen| *seen = well);
     bench.decide_for(&ALL, 1_000);
-    assert_eq!(told(&bench), ["b", "c"]);
+    assert_eq!(instructed(&bench), ["b", "c"]);
 }
 
 #[test]
@@ -78,9 +78,9 @@ fn a_slow_or_silent_standby_holds_the_restart_up_before_its_agent_lets_the_next_
         let mut bench = restarting();
         starts(&mut bench, "b");
         bench.decide_for(fresh, 15_000);
-        assert_eq!(told(&bench), ["b", "c"], "{:#?}", bench.lines);
+        assert_eq!(instructed(&bench), ["b", "c"], "{:#?}", bench.lines);
         bench.decide_for(fresh, 10_000);
-        assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+        assert!(instructed(&bench).is_empty(), "{:#?}", bench.lines);
     }
 }
 
@@ -95,7 +95,7 @@ fn a_standby_that_runs_and_does_not_stream_holds_the_restart_up() {
         "{:#?}",
         bench.lines
     );
-    assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+    assert!(instructed(&bench).is_empty(), "{:#?}", bench.lines);
 }
 
 #[test]
@@ -111,13 +111,13 @@ fn a_new_leader_holds_the_restart_up_until_it_has_seen_each_standby_stream() {
         bench.roles = Default::default();
         for _ in 0..10 {
             bench.decide_for(&ALL, 3_000);
-            assert!(told(&bench).is_empty(), "{away_ms}: {:#?}", bench.lines);
+            assert!(instructed(&bench).is_empty(), "{away_ms}: {:#?}", bench.lines);
         }
         bench.says("b", |seen| *seen = well);
         bench.says("a", |seen| *seen = primary);
         (0..2).for_each(|_| settle(&mut bench));
         bench.decide_for(&ALL, 2_000);
-        assert_eq!(told(&bench), ["b", "c"]);
+        assert_eq!(instructed(&bench), ["b", "c"]);
     }
 }
 
@@ -127,7 +127,7 @@ fn no_standby_restarts_while_another_is_away_from_the_beginning() {
     bench.says("b", |seen| (seen.run_state, seen.receiver) = (ServerRunState::Down, None));
     bench.says("a", |seen| seen.senders.retain(|it| it.standby != name("b")));
     begin(&mut bench);
-    assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+    assert!(instructed(&bench).is_empty(), "{:#?}", bench.lines);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_primary_that_restarts_first_keeps_its_turn_while_no_standby_streams() {
         bench.says(standby, |seen| seen.receiver = None);
     }
     bench.decide_for(&ALL, 25_000);
-    assert_eq!(told(&bench), ["a"], "{:#?}", bench.lines);
+    assert_eq!(instructed(&bench), ["a"], "{:#?}", bench.lines);
 }
 
 fn with_broken_b() -> Bench {
@@ -162,7 +162,7 @@ fn a_broken_or_lagging_standby_restarts_by_its_name() {
     for mut bench in [with_broken_b(), with_lagging_standbys()] {
         ask(&mut bench, RESTART, &["b"]);
         bench.decide_for(&ALL, 30_000);
-        assert_eq!(told(&bench), ["b"], "{:#?}", bench.lines);
+        assert_eq!(instructed(&bench), ["b"], "{:#?}", bench.lines);
     }
 }
 
@@ -171,7 +171,7 @@ fn no_other_instance_restarts_beside_a_broken_standby() {
     for of in [&["a"][..], &["c"], &["b", "c"], &[]] {
         let mut bench = with_broken_b();
         ask(&mut bench, RESTART, of);
-        assert!(told(&bench).is_empty(), "{of:?}: {:#?}", bench.lines);
+        assert!(instructed(&bench).is_empty(), "{of:?}: {:#?}", bench.lines);
     }
 }
 
@@ -195,11 +195,11 @@ fn finished_work_ends_beside_a_broken_or_lagging_standby() {
 
 #[test]
 fn the_standby_that_keeps_up_does_not_restart_beside_a_lagging_one() {
-    for (who, wanted) in [("b", &["b"][..]), ("c", &[])] {
+    for (who, expected) in [("b", &["b"][..]), ("c", &[])] {
         let mut bench = with_lagging_standbys();
         bench.says("c", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
         ask(&mut bench, RESTART, &[who]);
-        assert_eq!(told(&bench), wanted, "{:#?}", bench.lines);
+        assert_eq!(instructed(&bench), expected, "{:#?}", bench.lines);
     }
 }
 

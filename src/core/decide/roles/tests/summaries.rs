@@ -178,9 +178,9 @@ fn a_lower_bound_is_no_figure_for_the_loss() {
 fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
     let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.says("b", |seen| seen.replay_lag_bytes = 10);
-    for (ms, wanted) in [(59_000, vec![]), (2_000, vec!["health_replay_stuck"])] {
+    for (ms, expected) in [(59_000, vec![]), (2_000, vec!["health_replay_stuck"])] {
         it.bench.decide_for(&["a", "b", "c"], ms);
-        assert_eq!(codes(&it.now()), wanted);
+        assert_eq!(codes(&it.now()), expected);
     }
     assert_eq!(it.after(200).severity(), Severity::Ok);
 }
@@ -336,7 +336,7 @@ fn an_outage_keeps_its_first_cause_when_an_operator_ends_it() {
     let mut site = Site::new(over_regions(SyncScope::Region));
     site.bench.cut(&["a", "b"], true, 0);
     site.run(3_000);
-    site.bench.fail_over_abroad();
+    site.bench.fail_over_cross_region();
     assert_eq!(site.bench.vote("bob", VoteChoice::YesUnproven), "");
     site.run(2_000);
     site.bench.cut(&["a", "b"], false, 0);

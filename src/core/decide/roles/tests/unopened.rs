@@ -35,7 +35,7 @@ fn unopened() -> Bench {
 
 /// An operator's failover to `c` kills `b`, whose agent then finds the end of its WAL.
 fn fail_over(bench: &mut Bench) {
-    bench.fail_over_abroad();
+    bench.fail_over_cross_region();
     bench.run(500);
     bench.agents.get_mut("b").unwrap().world.was_shut_down_cleanly = true;
 }

@@ -75,7 +75,7 @@ impl Bench {
         )
     }
 
-    fn told(&self, who: &str) -> Instruction {
+    fn instruction(&self, who: &str) -> Instruction {
         build_instruction(
             &InstructionRows::from_state(&self.state, &service()),
             &name(who),
@@ -122,10 +122,10 @@ fn only_the_primary_runs_a_verification_and_a_role_change_ends_its_order() {
     let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
     assert!(matches!(bench.verify(), Reply::Done { .. }));
     assert!(matches!(bench.verify(), Reply::Rejected(_)), "one at a time");
-    assert!(bench.told("a").verify.is_some() && bench.told("b").verify.is_none());
+    assert!(bench.instruction("a").verify.is_some() && bench.instruction("b").verify.is_none());
     assert!(matches!(bench.tell("b", found(Vec::new(), Vec::new())), Reply::Rejected(_)));
     bench.open_fence(FenceKind::Switchover { to: Some(name("b")) });
-    assert!(bench.told("a").verify.is_none());
+    assert!(bench.instruction("a").verify.is_none());
     assert!(bench.verify_for(&mut VerificationScheduler::default(), 5_000).is_empty());
     assert_eq!(bench.holder(), "b");
     let record = &bench.state.all_operations()[&(Some(service()), bench.verification().id)];
@@ -149,13 +149,13 @@ fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_agai
         bench.verify();
         bench.tell("a", headway.clone());
         assert_eq!(
-            ["b", "c"].map(|who| bench.told(who).data_difference.is_some()),
+            ["b", "c"].map(|who| bench.instruction(who).data_difference.is_some()),
             known,
             "{headway:?}"
         );
-        assert_eq!(bench.told("a").data_difference, None);
+        assert_eq!(bench.instruction("a").data_difference, None);
     }
-    assert!(bench.told("c").data_difference.unwrap().contains("REINDEX"));
+    assert!(bench.instruction("c").data_difference.unwrap().contains("REINDEX"));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn busy_rows_keep_a_difference_whether_or_not_the_agent_names_their_table() {
         assert_eq!(report.clone().with_busy_rows_omitted(), report);
         bench.verify();
         bench.tell("a", VerifyProgress::Done(report.clone()));
-        assert_eq!(bench.told("b").data_difference.is_some(), is_known, "{report:?}");
+        assert_eq!(bench.instruction("b").data_difference.is_some(), is_known, "{report:?}");
     }
 }
 
@@ -211,7 +211,7 @@ fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
                 assert!(matches!(bench.verify(), Reply::Done { .. }));
                 bench.tell("b", headway.clone());
                 assert_eq!(
-                    bench.told("b").data_difference.is_some(),
+                    bench.instruction("b").data_difference.is_some(),
                     is_known,
                     "{level}: {headway:?}"
                 );
@@ -224,7 +224,7 @@ fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
 fn backups_are_suspect_until_the_end_of_the_last_difference() {
     for level in [EVIDENCE_LEVEL - 1, EVIDENCE_LEVEL] {
         let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), level);
-        assert_eq!(bench.told("c").backups_suspect_until, None);
+        assert_eq!(bench.instruction("c").backups_suspect_until, None);
         let mut verify = |differences| {
             bench.run(1_000);
             bench.state.state_agent_levels(&service());
@@ -232,17 +232,17 @@ fn backups_are_suspect_until_the_end_of_the_last_difference() {
             bench.tell("a", found(differences, Vec::new()));
             let ended_at = bench.verification().end.as_ref().map(|(_, at)| *at);
             assert_eq!(bench.verification().last_repair.is_some(), level == EVIDENCE_LEVEL);
-            (ended_at, bench.told("c").backups_suspect_until)
+            (ended_at, bench.instruction("c").backups_suspect_until)
         };
         let before = verify(Vec::new());
         verify(vec![difference("b", DatabaseAspect::Rows)]);
         let (repair, later) = (verify(Vec::new()), verify(Vec::new()));
         // Below that level, any verification may have ended a difference.
-        let wanted = match level {
+        let expected = match level {
             EVIDENCE_LEVEL => [None, repair.0, repair.0],
             _ => [before.0, repair.0, later.0],
         };
-        assert_eq!([before.1, repair.1, later.1], wanted, "level {level}");
+        assert_eq!([before.1, repair.1, later.1], expected, "level {level}");
     }
 }
 
@@ -251,8 +251,8 @@ fn no_declared_standby_is_a_clone_source_while_a_difference_is_known() {
     let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
     let source_count = |bench: &Bench| {
         let settings = InstructedSettings { clone_sources: vec![name("b")], ..Default::default() };
-        let told = Instruction { settings: Some(settings), ..bench.told("c") };
-        told.clone_sources(&name("new")).len()
+        let instruction = Instruction { settings: Some(settings), ..bench.instruction("c") };
+        instruction.clone_sources(&name("new")).len()
     };
     assert_eq!(source_count(&bench), 1);
     bench.verify();

@@ -123,7 +123,7 @@ fn a_lapsed_primary_is_granted_again_at_once_where_nobody_else_is_left() {
 }
 
 #[test]
-fn people_are_asked_when_who_could_prove_something_is_away_for_long() {
+fn approval_is_requested_when_an_instance_needed_for_a_proof_stays_unreachable() {
     use crate::spec::OnViolation;
     for (violation, asks) in [(OnViolation::Ask, true), (OnViolation::Refuse, false)] {
         let mut spec = spec(ReplicationMode::Quorum);
@@ -154,16 +154,16 @@ fn who_was_stopped_in_order_has_the_grace_to_come_back() {
 }
 
 #[test]
-fn lowered_synchronous_commit_is_told_and_changes_nothing_else() {
+fn lowered_synchronous_commit_is_reported_and_changes_nothing_else() {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.says("a", |seen| {
         seen.sync_commit_tampering = "synchronous_commit = off for \"app\"".to_owned()
     });
     bench.decide_for(&ALL, 3_000);
     assert!(bench.proposals().iter().all(|it| it != "OpenFence"));
-    let told =
+    let reported =
         |bench: &Bench| bench.lines.iter().filter(|line| line.contains("SyncSetTampered")).count();
-    assert_eq!(told(&bench), 1, "{:?}", bench.lines);
+    assert_eq!(reported(&bench), 1, "{:?}", bench.lines);
     bench.says("a", |seen| seen.sync_commit_tampering.clear());
     bench.decide_for(&ALL, 1_000);
     bench.says("a", dead);
@@ -388,13 +388,13 @@ fn one_standby_that_reaches_its_primary_is_enough_for_it_to_stay() {
 }
 
 #[test]
-fn a_standby_that_is_far_behind_is_told_of() {
+fn a_standby_that_is_far_behind_is_reported() {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
     bench.decide_for(&ALL, 250);
     assert!(bench.proposals().is_empty());
-    let told = bench.lines.iter().find(|line| line.contains("StandbyLagging"));
-    assert!(told.is_some_and(|line| line.contains("b, c")), "{:?}", bench.lines);
+    let reported = bench.lines.iter().find(|line| line.contains("StandbyLagging"));
+    assert!(reported.is_some_and(|line| line.contains("b, c")), "{:?}", bench.lines);
 }
 
 /// A primary that dies ten times, a minute and a half between: in one zone all of them, or each in its own.
@@ -420,7 +420,7 @@ fn failovers_of_ten_deaths(one_zone: bool) -> usize {
 }
 
 #[test]
-fn a_zone_that_lost_five_primaries_in_an_hour_loses_the_next_by_people_only() {
+fn after_five_failovers_in_an_hour_in_one_zone_the_next_needs_an_operator() {
     assert_eq!(failovers_of_ten_deaths(true), 5);
     assert_eq!(failovers_of_ten_deaths(false), 10);
 }

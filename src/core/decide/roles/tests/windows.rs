@@ -1,8 +1,8 @@
 //! Tests freeze windows, scheduled switchovers, and the accounting of outages that overlap a
 //! maintenance window.
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use super::drills::Site;
 use crate::calendar::{TimeSpan, WindowSchedule};
 use crate::command::{ClusterCommand, ExpiredSession, SessionCommand, StateCommand, WindowCommand};

@@ -2,8 +2,8 @@
 //! lease renewals. The tests cover the witness fencing rule (K8) and the recovery point bound rule
 //! (H8).
 
-use super::abroad::refusal;
 use super::bench::*;
+use super::cross_region::refusal;
 use crate::authz::Principal;
 use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Nonce;

@@ -149,11 +149,11 @@ impl Bench {
     }
 
     /// Each partition is open at its home, and both streams flow.
-    pub fn calm() -> Self {
-        Self::calm_at(FEATURE_LEVEL)
+    pub fn steady() -> Self {
+        Self::steady_at(FEATURE_LEVEL)
     }
 
-    pub fn calm_at(level: u32) -> Self {
+    pub fn steady_at(level: u32) -> Self {
         let mut bench = Self::surveying_at(level);
         for side in PairSide::BOTH {
             done(bench.report(
@@ -264,7 +264,7 @@ impl Bench {
 
     /// A hand-over of `emea` to `us` that waits for both receipts.
     pub fn shutting() -> Self {
-        let mut bench = Self::calm();
+        let mut bench = Self::steady();
         done(bench.ask_to_move("emea", US));
         done(bench.report(EU, SiteFact::Ready));
         bench

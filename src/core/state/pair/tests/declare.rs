@@ -90,7 +90,7 @@ fn sites_database_and_column_are_fixed_once_partitions_have_owners() {
         (PairSpec { column: "other".into(), ..shop() }, "column"),
     ] {
         done(Bench::surveying().declare(spec.clone()));
-        refused(Bench::calm().declare(spec), &format!("{field}: it cannot change"));
+        refused(Bench::steady().declare(spec), &format!("{field}: it cannot change"));
     }
 }
 
@@ -99,7 +99,7 @@ fn a_partition_with_an_owner_keeps_its_name_and_its_value() {
     for second in [None, Some(partition("amer", 3, US)), Some(partition("west", 2, US))] {
         let partitions = [partition("emea", 1, EU)].into_iter().chain(second).collect();
         refused(
-            Bench::calm().declare(PairSpec { partitions, ..shop() }),
+            Bench::steady().declare(PairSpec { partitions, ..shop() }),
             "the rows of amer would have no owner",
         );
     }
@@ -110,7 +110,7 @@ fn a_new_partition_opens_at_its_home_but_not_during_a_hand_over_or_a_refill() {
     let mut spec = shop();
     spec.partitions.push(partition("apac", 3, US));
     refused(Bench::shutting().declare(spec.clone()), "in progress");
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.change(PairChange::Refill { site: site(EU), reason: "a test".into() }));
     refused(bench.declare(spec.clone()), "in progress");
     bench.refill(EU);
@@ -164,7 +164,7 @@ fn a_service_of_instances_becomes_a_pair_only_when_no_instance_owns_a_partition(
 
 #[test]
 fn a_partition_is_still_assigned_to_an_instance_beside_a_pair() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.put(of_instances("cache")));
     done(assign(&mut bench, "cache", Some("b")));
     assert_eq!(bench.state.partitions()[&(name("cache"), name("emea"))].owner, Some(name("b")));

@@ -25,7 +25,7 @@ fn is_given_up(bench: &Bench, words: &str) {
 
 #[test]
 fn the_owner_writes_on_until_it_is_ready() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.ask_to_move("emea", US));
     assert_eq!(bench.order(EU).task, SiteTask::Check { value: 1, drain_ms: 500 });
     assert_eq!(bench.open(EU), ["emea"]);
@@ -115,7 +115,7 @@ fn the_owner_opens_again_under_a_new_epoch_when_a_hand_over_is_refused() {
 
 #[test]
 fn no_hand_over_opens_until_each_site_hears_the_present_primary_of_the_other() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     bench.fail_over(EU);
     refused(bench.ask_to_move("emea", US), "eu is not connected to the primary of us");
     bench.flows(EU);
@@ -132,7 +132,7 @@ fn no_hand_over_opens_until_each_site_hears_the_present_primary_of_the_other() {
 
 #[test]
 fn a_move_to_the_owner_changes_nothing() {
-    unchanged(Bench::calm().ask_to_move("emea", EU));
+    unchanged(Bench::steady().ask_to_move("emea", EU));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_broken_stream_ends_the_hand_over_and_orders_a_refill_of_the_foreign_partiti
 
 #[test]
 fn the_leader_gives_each_stage_its_own_time_and_then_gives_the_hand_over_up() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.ask_to_move("emea", US));
     assert_eq!((bench.lead_after(0), bench.lead_after(STAGE_MS - 1)), (0, 0));
     done(bench.report(EU, SiteFact::Ready));
@@ -178,7 +178,7 @@ fn the_leader_gives_a_hand_over_up_as_soon_as_a_site_is_fenced() {
 
 #[test]
 fn below_the_level_of_operations_only_the_cluster_gives_a_hand_over_up() {
-    let mut bench = Bench::calm_at(crate::state::version::OPERATIONS_LEVEL - 1);
+    let mut bench = Bench::steady_at(crate::state::version::OPERATIONS_LEVEL - 1);
     done(bench.ask_to_move("emea", US));
     let hand_over = bench.pair().open_hand_over().unwrap().id;
     refused(bench.change(PairChange::GiveUp { hand_over, reason: "a test".into() }), "");
@@ -199,7 +199,7 @@ fn the_record_of_a_hand_over_has_its_requester_and_an_operator_can_abort_it() {
 
 #[test]
 fn a_known_difference_of_rows_refuses_a_hand_over_until_a_verification_finds_none() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     bench.state.state_agent_levels(&site(EU));
     for (aspects, is_refused) in
         [(&[DatabaseAspect::Rights][..], false), (&[DatabaseAspect::Rows], true), (&[], false)]

@@ -5,7 +5,7 @@
 mod bench;
 mod declare;
 mod hand_over;
+mod inventory;
 mod roles;
 mod routes;
-mod survey;
 mod takeover;

@@ -45,7 +45,7 @@ fn a_partition_without_an_owner_has_no_route_for_writes() {
 
 #[test]
 fn writes_go_to_the_primary_of_the_owner_and_follow_a_failover_there() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     let before = routes(&bench);
     assert_eq!(writes(&bench), ["eu.a"]);
     assert_eq!(names(&before.all), ["eu.a", "eu.b", "eu.c", "us.a", "us.b", "us.c"]);
@@ -56,7 +56,7 @@ fn writes_go_to_the_primary_of_the_owner_and_follow_a_failover_there() {
 
 #[test]
 fn a_hand_over_closes_the_route_from_the_shut_until_the_next_owner_has_opened() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     let before = routes(&bench).epoch;
     done(bench.ask_to_move("emea", US));
     assert_eq!(writes(&bench), ["eu.a"]);
@@ -84,10 +84,10 @@ fn the_route_returns_to_the_owner_when_it_has_opened_after_a_refusal() {
 
 #[test]
 fn a_takeover_closes_all_routes_to_the_lost_site_and_opens_one_to_the_heir() {
-    let mut bench = Bench::calm().asked();
+    let mut bench = Bench::steady().asked();
     done(bench.vote("ann", VoteChoice::YesUnproven));
     assert_eq!((routes(&bench).write, routes(&bench).reads), (TAKEOVER, Vec::new()));
-    done(bench.pledge());
+    done(bench.promise_detach());
     assert!(writes(&bench).is_empty());
     done(bench.report(US, SiteFact::Confirmed));
     assert_eq!(writes(&bench), ["us.a"]);
@@ -96,7 +96,7 @@ fn a_takeover_closes_all_routes_to_the_lost_site_and_opens_one_to_the_heir() {
 
 #[test]
 fn reads_leave_the_other_site_while_its_stream_is_stalled_or_it_is_refilled() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     assert_eq!(names(&routes(&bench).reads), ["eu.c", "us.c"]);
     done(bench.report(
         US,

@@ -20,7 +20,7 @@ use crate::state::pair::row::{Takeover, TakeoverStage};
 use crate::state::role::approval_request::VoteChoice;
 
 /// The newest beat that `us` has. The last renewal of `eu` is 400 ms younger.
-const BEAT: SiteHeartbeat = SiteHeartbeat { boot: BOOT, at: HolderInstant(600_000) };
+const HEARTBEAT: SiteHeartbeat = SiteHeartbeat { boot: BOOT, at: HolderInstant(600_000) };
 
 impl Bench {
     fn stalls(&mut self, heartbeat: Option<SiteHeartbeat>) {
@@ -46,18 +46,18 @@ impl Bench {
     /// `eu` is silent, and the leader has asked people.
     pub fn asked(mut self) -> Self {
         self.expire(EU);
-        self.stalls(Some(BEAT));
+        self.stalls(Some(HEARTBEAT));
         assert_eq!((self.lead_after(0), self.lead_after(2_999), self.lead_after(1)), (0, 0, 1));
         self
     }
 
-    pub fn pledge(&mut self) -> Reply {
-        self.report(US, SiteFact::DetachPromised { heard: HEARD, heartbeat: Some(BEAT) })
+    pub fn promise_detach(&mut self) -> Reply {
+        self.report(US, SiteFact::DetachPromised { heard: HEARD, heartbeat: Some(HEARTBEAT) })
     }
 }
 
 fn fenced() -> Bench {
-    let mut bench = Bench::calm().asked();
+    let mut bench = Bench::steady().asked();
     done(bench.vote("ann", VoteChoice::Yes));
     bench
 }
@@ -66,12 +66,12 @@ fn taken() -> Bench {
     let mut bench = fenced();
     bench.lapse_hold(EU);
     assert_eq!(bench.lead_after(0), 1);
-    done(bench.pledge());
+    done(bench.promise_detach());
     bench
 }
 
 fn with_two_approvers() -> Bench {
-    let (mut bench, mut spec) = (Bench::calm(), service("eu"));
+    let (mut bench, mut spec) = (Bench::steady(), service("eu"));
     (spec.policy.approvals.needed, spec.policy.approvals.two_person) = (2, true);
     done(bench.put(spec));
     bench
@@ -79,7 +79,7 @@ fn with_two_approvers() -> Bench {
 
 #[test]
 fn the_leader_asks_about_a_silent_site_and_moves_nothing_by_itself() {
-    let mut bench = Bench::calm().asked();
+    let mut bench = Bench::steady().asked();
     assert!(bench.takeover().is_automatic());
     assert_eq!((bench.lead_after(60_000), bench.takeover().stage), (0, TakeoverStage::Asked));
     assert_eq!(bench.open(EU), ["emea"]);
@@ -87,8 +87,8 @@ fn the_leader_asks_about_a_silent_site_and_moves_nothing_by_itself() {
 
 #[test]
 fn the_leader_leaves_a_site_alone_that_has_a_lease_or_still_sends_changes() {
-    let (mut stalled, mut lapsed) = (Bench::calm(), Bench::calm());
-    stalled.stalls(Some(BEAT));
+    let (mut stalled, mut lapsed) = (Bench::steady(), Bench::steady());
+    stalled.stalls(Some(HEARTBEAT));
     lapsed.expire(EU);
     for mut bench in [stalled, lapsed] {
         assert_eq!((bench.lead_after(0), bench.lead_after(60_000)), (0, 0));
@@ -96,17 +96,19 @@ fn the_leader_leaves_a_site_alone_that_has_a_lease_or_still_sends_changes() {
 }
 
 #[test]
-fn the_bound_reaches_from_the_newest_beat_to_the_end_of_the_hold() {
+fn the_loss_bound_spans_from_the_newest_heartbeat_to_the_end_of_failsafe_mode() {
     let bound_ms = 400 + ClockMargins::PRODUCTION.shortened_ttl(HOLD_MS).0.div_ceil(1_000);
-    assert_eq!(Bench::calm().asked().takeover().asked.loss.ms, Some(bound_ms));
+    assert_eq!(Bench::steady().asked().takeover().asked.loss.ms, Some(bound_ms));
 }
 
 #[test]
-fn the_loss_has_no_bound_without_a_beat_of_this_boot_or_while_the_primary_renews() {
-    let of_before = SiteHeartbeat { boot: MachineBoot(1), ..BEAT };
-    for (beat, is_lapsed) in [(None, true), (Some(of_before), true), (Some(BEAT), false)] {
-        let mut bench = Bench::calm();
-        bench.stalls(beat);
+fn the_loss_is_unbounded_without_a_heartbeat_of_this_boot_or_while_the_primary_renews() {
+    let of_before = SiteHeartbeat { boot: MachineBoot(1), ..HEARTBEAT };
+    for (site_heartbeat, is_lapsed) in
+        [(None, true), (Some(of_before), true), (Some(HEARTBEAT), false)]
+    {
+        let mut bench = Bench::steady();
+        bench.stalls(site_heartbeat);
         if is_lapsed {
             bench.expire(EU);
         }
@@ -116,8 +118,8 @@ fn the_loss_has_no_bound_without_a_beat_of_this_boot_or_while_the_primary_renews
 }
 
 #[test]
-fn people_are_not_asked_unless_the_other_site_is_whole_and_has_a_primary() {
-    let mut bench = Bench::calm();
+fn no_approval_is_requested_unless_the_other_site_is_complete_and_has_a_primary() {
+    let mut bench = Bench::steady();
     bench.expire(US);
     refused(bench.ask(), "us has no primary");
     let mut bench = Bench::surveying();
@@ -127,7 +129,7 @@ fn people_are_not_asked_unless_the_other_site_is_whole_and_has_a_primary() {
 
 #[test]
 fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
-    let mut bench = Bench::calm().asked();
+    let mut bench = Bench::steady().asked();
     bench.start(EU, "a");
     assert!(bench.renew(EU));
     refused(bench.vote("ann", VoteChoice::Yes), "eu has a primary again");
@@ -137,16 +139,16 @@ fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
 
 #[test]
 fn a_larger_bound_outdates_the_question_and_a_smaller_one_does_not() {
-    let mut bench = Bench::calm().asked();
-    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(500_000), ..BEAT }));
+    let mut bench = Bench::steady().asked();
+    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(500_000), ..HEARTBEAT }));
     refused(bench.vote("ann", VoteChoice::Yes), "larger than the approval request showed");
-    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(700_000), ..BEAT }));
+    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(700_000), ..HEARTBEAT }));
     done(bench.vote("ann", VoteChoice::Yes));
 }
 
 #[test]
 fn the_yes_fences_the_primary_for_good_and_shuts_its_gates() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.ask());
     done(bench.vote("ann", VoteChoice::Yes));
     assert!(!bench.renew(EU) && bench.open(EU).is_empty());
@@ -167,14 +169,14 @@ fn the_yes_ends_an_open_hand_over_and_waits_for_a_switchover() {
     done(bench.ask());
     done(bench.vote("ann", VoteChoice::Yes));
     assert!(bench.pair().open_hand_over().is_none() && bench.owner("emea") == EU);
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.ask());
     bench.open_fence(EU, FenceKind::Switchover { to: None });
     refused(bench.vote("ann", VoteChoice::Yes), "a switchover of eu is in progress");
 }
 
 #[test]
-fn two_approvers_are_two_people_and_neither_is_the_one_who_asked() {
+fn two_approvers_must_be_distinct_and_neither_may_be_the_requester() {
     let mut bench = with_two_approvers();
     done(bench.ask());
     refused(bench.vote("ann", VoteChoice::Yes), "cannot also approve it");
@@ -186,8 +188,8 @@ fn two_approvers_are_two_people_and_neither_is_the_one_who_asked() {
 }
 
 #[test]
-fn a_denial_is_final_and_only_people_ask_again() {
-    let mut bench = Bench::calm().asked();
+fn a_denial_is_final_and_only_an_operator_can_request_approval_again() {
+    let mut bench = Bench::steady().asked();
     done(bench.vote("ann", VoteChoice::No));
     refused(bench.vote("bob", VoteChoice::Yes), "has already denied this request");
     assert_eq!(bench.lead_after(600_000), 0);
@@ -213,7 +215,7 @@ fn nothing_is_taken_over_before_the_proof_and_the_lost_site_is_heard_until_then(
         bench.change_as(&Principal::cluster(), confirm),
         "has not confirmed that it has stopped",
     );
-    unchanged(bench.pledge());
+    unchanged(bench.promise_detach());
     assert_eq!((bench.lead_after(60_000), bench.owner("emea")), (0, EU));
     assert!(matches!(bench.order(US).subscription, SubscriptionState::From(_)));
 }
@@ -245,7 +247,7 @@ fn the_proof_is_waived_only_by_all_the_approvers_that_are_needed() {
 
 #[test]
 fn after_a_restore_nothing_proves_the_end_of_a_primary_that_has_not_reported() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     bench.restore();
     bench.adopt(US);
     done(bench.report(
@@ -256,13 +258,13 @@ fn after_a_restore_nothing_proves_the_end_of_a_primary_that_has_not_reported() {
     done(bench.vote("ann", VoteChoice::Yes));
     assert_eq!(bench.lead_after(600_000), 0);
     done(bench.vote("ann", VoteChoice::YesUnproven));
-    done(bench.pledge());
+    done(bench.promise_detach());
     assert_eq!(bench.open(US), ["emea", "amer"]);
 }
 
 #[test]
 fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     let epoch = bench.role(EU).epoch;
     bench.restore();
     bench.adopt(US);
@@ -282,7 +284,7 @@ fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
 }
 
 #[test]
-fn the_pledge_gives_the_other_site_everything_and_no_later_primary_of_the_lost_one_opens() {
+fn a_detach_promise_moves_all_partitions_and_no_later_primary_of_the_lost_site_opens() {
     let mut bench = taken();
     bench.fail_over(EU);
     assert_eq!(bench.open(US), ["emea", "amer"]);
@@ -337,7 +339,7 @@ fn a_lost_site_that_never_returns_is_deleted_together_with_its_pair() {
 
 #[test]
 fn the_loss_has_no_bound_while_the_other_site_owes_a_refill() {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     done(bench.change(PairChange::Refill { site: site(US), reason: "a test".into() }));
     assert_eq!(bench.asked().takeover().asked.loss.ms, None);
 }

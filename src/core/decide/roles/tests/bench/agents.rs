@@ -13,7 +13,7 @@ impl Bench {
             return;
         }
         let directive = &role.instances[&name(who)].directive;
-        if sim.notebook.accept_directive(directive) == DirectiveOutcome::New {
+        if sim.state_file.accept_directive(directive) == DirectiveOutcome::New {
             (sim.world.diverged, sim.world.has_replayed_all, sim.world.committed_fence_ack) =
                 (None, false, None);
         }
@@ -35,7 +35,7 @@ impl Bench {
         let sim = self.agents.get_mut(who).unwrap();
         sim.world.holds_lease = false;
         let leads = sim
-            .notebook
+            .state_file
             .directive
             .as_ref()
             .is_some_and(|directive| matches!(directive.order, DesiredRole::Lead { .. }));
@@ -45,7 +45,7 @@ impl Bench {
             return;
         }
         sim.number += 1;
-        let (session, nonce) = (sim.session, Nonce(sim.notebook.disk));
+        let (session, nonce) = (sim.session, Nonce(sim.state_file.disk));
         let number = RenewalNumber(sim.number);
         let lease = self.state.roles()[&service()].lease.clone();
         let mark = lease.filter(|lease| lease.session == session).map(|lease| lease.lease_revision);
@@ -71,7 +71,7 @@ impl Bench {
         let sent = HolderInstant(self.now * 1_000);
         HolderReport {
             armed: FencerGuarantee::Armed,
-            boot: MachineBoot(sim.notebook.disk),
+            boot: MachineBoot(sim.state_file.disk),
             sent,
             watermark: Some(Watermark { at: sim.wal, sampled: sent }),
             pause: self.pause,
@@ -91,7 +91,7 @@ impl Bench {
                 RoleCommand::RecordReceipt { receipt, stopped: None },
             );
         }
-        let boot = MachineBoot(self.agents[who].notebook.disk);
+        let boot = MachineBoot(self.agents[who].state_file.disk);
         let stopped = StopInstant { boot, at: HolderInstant(self.now * 1_000) };
         StateCommand::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) })
     }
@@ -105,13 +105,13 @@ impl Bench {
     pub fn open_again(&mut self, who: &str, boot: u64, data: Option<DataIdentity>) {
         let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
         let sim = &self.agents[who];
-        let nonce = Nonce(sim.notebook.disk);
+        let nonce = Nonce(sim.state_file.disk);
         let mut start = AgentStart {
             session: SessionId(0),
             nonce,
             boot,
-            disk: sim.notebook.disk,
-            seen: sim.notebook.directive_number(),
+            disk: sim.state_file.disk,
+            seen: sim.state_file.directive_number(),
             data,
             fencer: FencerGuarantee::Armed,
             run: self.run,
@@ -143,17 +143,17 @@ impl Bench {
         let sim = &self.agents[who];
         let data = DataIdentity {
             system: 1,
-            generation: sim.notebook.disk,
-            epoch: sim.notebook.led.max(sim.wal.epoch),
+            generation: sim.state_file.disk,
+            epoch: sim.state_file.led.max(sim.wal.epoch),
             position: Some(sim.wal),
             out_of_recovery: sim.world.data == DataDirState::Present(StartupRole::Primary),
         };
-        self.open_again(who, sim.notebook.boot, Some(data));
+        self.open_again(who, sim.state_file.boot, Some(data));
     }
 
     /// The agent closes its session.
     pub fn end_session(&mut self, who: &str) {
-        let (session, nonce) = (self.agents[who].session, Nonce(self.agents[who].notebook.disk));
+        let (session, nonce) = (self.agents[who].session, Nonce(self.agents[who].state_file.disk));
         self.say(who, StateCommand::Session(SessionCommand::Close { session, nonce }));
     }
 
@@ -167,7 +167,7 @@ impl Bench {
             _ => Some(sim.wal),
         };
         sim.world.received = Some(sim.wal);
-        let step = next_step(&sim.notebook, &sim.world);
+        let step = next_step(&sim.state_file, &sim.world);
         // A message that cannot arrive is not sent, and an instance that is not reached is not followed.
         let needs_others = matches!(
             step,
@@ -182,7 +182,7 @@ impl Bench {
         if sim.cut && needs_others || matches!(step, AgentStep::ConfirmSet(_)) && !commits_return {
             return;
         }
-        does(&step, &mut sim.notebook, &mut sim.world);
+        does(&step, &mut sim.state_file, &mut sim.world);
         match &step {
             AgentStep::Kill | AgentStep::ShutDown | AgentStep::Withdraw => {
                 (sim.world.configured_sync_set, sim.world.effective_sync_set) = (None, None);
@@ -210,7 +210,7 @@ impl Bench {
             }
             AgentStep::SendReceipt => self.send_receipt(who),
             AgentStep::ReportCovered(set) => {
-                let (epoch, set) = (sim.notebook.led, *set);
+                let (epoch, set) = (sim.state_file.led, *set);
                 self.say(
                     who,
                     StateCommand::Role(service(), RoleCommand::ConfirmCovered { epoch, set }),
@@ -241,7 +241,7 @@ impl Bench {
     }
 
     fn send_receipt(&mut self, who: &str) {
-        let promise = self.agents[who].notebook.promise.clone().unwrap();
+        let promise = self.agents[who].state_file.promise.clone().unwrap();
         let row = &self.role().instances[&name(who)];
         let receipt = Receipt {
             instance: name(who),
@@ -265,7 +265,7 @@ impl Bench {
 
     /// Whether enough members of the set that `who` is ordered to lead with stream from it.
     pub fn commits_return(&self, who: &str) -> bool {
-        let order = self.agents[who].notebook.directive.as_ref().map(|it| &it.order);
+        let order = self.agents[who].state_file.directive.as_ref().map(|it| &it.order);
         let Some(DesiredRole::Lead { set }) = order else { return false };
         let streams = |other: &&InstanceName| self.is_streaming(other.as_str()) == Some(who);
         set.members.iter().filter(streams).count() >= set.k as usize
@@ -275,7 +275,7 @@ impl Bench {
         let sim = &self.agents[who];
         let from = sim.world.upstream()?.as_ref().filter(|_| sim.world.has_receiver)?;
         let (from, up) = self.agents.iter().find(|(name, _)| **name == from.as_str())?;
-        let order = sim.notebook.directive.as_ref().map(|directive| &directive.order);
+        let order = sim.state_file.directive.as_ref().map(|directive| &directive.order);
         let fetches = matches!(order, Some(DesiredRole::Fetch { .. }))
             && up.world.run == ServerRunState::Standby;
         let runs = (up.world.run == ServerRunState::Primary || fetches) && up.cut == sim.cut;
@@ -298,7 +298,7 @@ impl Bench {
         }
         let mut acked = self.acked;
         for (who, sim) in &self.agents {
-            let set = sim.notebook.directive.as_ref().and_then(|it| match &it.order {
+            let set = sim.state_file.directive.as_ref().and_then(|it| match &it.order {
                 DesiredRole::Lead { set } => Some(set),
                 _ => None,
             });
@@ -344,7 +344,7 @@ impl Bench {
                 })
                 .collect(),
             probe: LoginProbeResult::Answered(1),
-            serving_epoch: if serves { sim.notebook.led } else { Epoch::NONE },
+            serving_epoch: if serves { sim.state_file.led } else { Epoch::NONE },
             test_commit: serves.then_some(crate::role::observe::TestCommitStatus {
                 age_ms: 0,
                 succeeded: Some(true),

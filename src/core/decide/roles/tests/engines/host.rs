@@ -224,15 +224,15 @@ impl Host {
         if self.machine.is_assigned_primary() || bench.now >= self.renewed.1 + 1_000 {
             self.renew(bench);
         }
-        let mut told = build_instruction(
+        let mut instructed = build_instruction(
             &InstructionRows::from_state(&bench.state, &service()),
             self.machine.me(),
             self.session,
         )
         .unwrap();
-        told.read_at.1 = bench.role().changed;
-        if self.machine.instruction() != Some(&told) {
-            self.on(bench, AgentEvent::Instructed(Box::new(told)));
+        instructed.read_at.1 = bench.role().changed;
+        if self.machine.instruction() != Some(&instructed) {
+            self.on(bench, AgentEvent::Instructed(Box::new(instructed)));
         }
     }
 

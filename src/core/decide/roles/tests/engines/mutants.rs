@@ -33,7 +33,7 @@ fn test_of(mutant: Mutant) -> fn() {
         Mutant::SparesCandidate => super::a_second_fence_spares_a_candidate_with_the_last_copy,
         Mutant::SparesUntold => stalls::a_fence_spares_a_candidate_whose_promotion_was_never_sent,
         Mutant::KillsPromotingCandidate => {
-            stalls::a_fence_kills_a_candidate_that_was_told_to_promote
+            stalls::a_fence_kills_a_candidate_that_was_ordered_to_promote
         }
         Mutant::RunningPrimaryAsks => {
             stalls::a_busy_primary_is_not_fenced_and_its_recovery_withdraws_the_request

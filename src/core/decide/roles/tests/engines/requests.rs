@@ -2,8 +2,8 @@
 //! server returns without a replication position. The tests cover the rules for superseded approval
 //! requests (H10), unknown replication positions (N15) and incomparable servers (N16).
 
-use super::super::abroad::refusal;
 use super::super::bench::*;
+use super::super::cross_region::refusal;
 use super::super::summaries::Watched;
 use super::{Rig, declared};
 use crate::authz::{AccessRole, Principal};

@@ -198,7 +198,7 @@ pub(super) fn a_fence_spares_a_candidate_whose_promotion_was_never_sent() {
 }
 
 #[test]
-pub(super) fn a_fence_kills_a_candidate_that_was_told_to_promote() {
+pub(super) fn a_fence_kills_a_candidate_that_was_ordered_to_promote() {
     let rig = fenced_after(Err("promote: no answer".into()));
     assert!(rig.hosts[1].server.as_ref().unwrap().data.writes.is_empty());
 }

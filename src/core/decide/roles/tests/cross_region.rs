@@ -70,7 +70,7 @@ impl Bench {
     }
 
     /// The operator ann asks for a failover to `c`.
-    pub fn fail_over_abroad(&mut self) {
+    pub fn fail_over_cross_region(&mut self) {
         let to = ("operator".into(), Some(name("c")));
         let command = announcement::failover_command(
             &self.state,
@@ -129,7 +129,7 @@ fn an_approval_after_ten_minutes_and_a_new_leader_still_counts() {
 #[test]
 fn a_person_is_asked_first_only_if_something_can_be_lost() {
     let mut bench = Bench::in_two_regions(|_| {});
-    bench.fail_over_abroad();
+    bench.fail_over_cross_region();
     bench.quiesce();
     assert_eq!(
         (bench.holder(), bench.operation().complete),
@@ -137,7 +137,7 @@ fn a_person_is_asked_first_only_if_something_can_be_lost() {
     );
 
     let mut bench = Bench::without_eu(|_| {});
-    bench.fail_over_abroad();
+    bench.fail_over_cross_region();
     assert!(
         bench.role().fence.is_none()
             && bench.terms().overrides.contains(&OverridableRule::UnprovenFence)
@@ -191,7 +191,7 @@ pub fn a_denial_holds_against_the_policy_until_the_primary_renews() {
         let mut bench = Bench::without_eu(allows_the_hold);
         assert_eq!(says.iter().map(|say| bench.vote("bob", *say)).collect::<String>(), "");
         if is_asked_again {
-            bench.fail_over_abroad();
+            bench.fail_over_cross_region();
         }
         bench.run(3 * LIMIT_MS);
         assert_eq!(bench.holder(), "a");
@@ -221,7 +221,7 @@ fn a_failover_that_found_no_candidate_does_not_fence_the_primary_that_returns() 
     let mut bench = Bench::without_eu(|_| {});
     let epoch = bench.role().epoch;
     bench.cut(&["c"], true, 3_000);
-    bench.fail_over_abroad();
+    bench.fail_over_cross_region();
     bench.run(10_000);
     assert_eq!(bench.operation().phase, RoleChangePhase::GivenUp);
     bench.cut(&["a", "b", "c"], false, 5_000);
@@ -270,7 +270,7 @@ fn a_standby_that_died_with_the_primary_is_no_reason_for_a_fence() {
 }
 
 #[test]
-fn people_are_asked_about_another_region_if_the_rest_of_this_one_goes_under_the_fence() {
+fn cross_region_approval_is_requested_if_the_region_fails_during_the_fence() {
     for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let mut bench = Bench::in_two_regions(|policy| {
             if mode == ReplicationMode::Lease {

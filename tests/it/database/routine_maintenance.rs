@@ -121,11 +121,11 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     assert!(!out.status.success() && said(&out).contains("invalid CIDR"), "{}", said(&out));
 
     // What a reload changes is there at once.
-    let wanted = parameters("work_mem = \"7MB\"");
-    let tried = well(&apply(&rig, &wanted, &["--dry-run"]).await);
+    let desired = parameters("work_mem = \"7MB\"");
+    let tried = well(&apply(&rig, &desired, &["--dry-run"]).await);
     assert!(tried.contains("+ postgresql.parameters.work_mem = \"7MB\""), "{tried}");
     assert!(!shown(&rig, "work_mem").await.contains(&"7MB".to_owned()));
-    well(&apply(&rig, &wanted, &[]).await);
+    well(&apply(&rig, &desired, &[]).await);
     until_shown(&rig, "work_mem", ["7MB"; 3]).await;
 
     // What needs a restart says so, and a restart of all is one interruption.
@@ -133,8 +133,8 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     well(&apply(&rig, &raised, &[]).await);
     until_all_await_restart(&rig, 120).await;
     let begun = Instant::now();
-    let told = well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "more clients"]));
-    assert!(told.contains("is done"), "{told}");
+    let reported = well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "more clients"]));
+    assert!(reported.contains("is done"), "{reported}");
     let ended = Instant::now();
     let second = rig.redundant().await;
     assert_ne!(second, first, "the primary handed its role over");
@@ -214,8 +214,8 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     let words = ["reinit", SERVICE, name.as_str(), "--reason", "broken index", "--yes"];
     let copies = || rig.log(standby).matches("a clone of the whole database").count();
     let before = copies();
-    let told = well(&rig.cluster.verb(&words));
-    assert!(told.contains("is done") && copies() > before, "{told}");
+    let reported = well(&rig.cluster.verb(&words));
+    assert!(reported.contains("is done") && copies() > before, "{reported}");
     assert_eq!(rig.redundant().await, primary);
 
     // New copies are made from the other standby, and the primary has no more work than before.
@@ -324,8 +324,8 @@ async fn a_second_host_that_dies_soon_after_the_first_is_replaced_too() {
 async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_that_it_forbids() {
     let mut rig = Rig::up("host-rules", ReplicationMode::Quorum).await;
     let standby = (rig.redundant().await + 1) % 3;
-    let wanted = "[postgresql.parameters]\n'app.token' = '${secret:token}'";
-    let refusal = said(&apply(&rig, wanted, &[]).await);
+    let desired = "[postgresql.parameters]\n'app.token' = '${secret:token}'";
+    let refusal = said(&apply(&rig, desired, &[]).await);
     assert!(refusal.contains("secrets/token: No such file"), "{refusal}");
     let put = |rig: &Rig, value: &str| {
         for dir in rig.instances().iter().map(|one| one.config_file().with_file_name("secrets")) {
@@ -334,12 +334,12 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
         }
     };
     put(&rig, "it's SECRET");
-    let mut told = well(&apply(&rig, wanted, &[]).await);
+    let mut reported = well(&apply(&rig, desired, &[]).await);
     until_shown(&rig, "app.token", ["it's SECRET"; 3]).await;
     put(&rig, "next SECRET");
     until_shown(&rig, "app.token", ["next SECRET"; 3]).await;
-    told += &said(&apply(&rig, &wanted.replace("'app.token'", "work_mem"), &[]).await);
-    assert!(told.contains("invalid value for parameter"), "{told}");
+    reported += &said(&apply(&rig, &desired.replace("'app.token'", "work_mem"), &[]).await);
+    assert!(reported.contains("invalid value for parameter"), "{reported}");
 
     let config = rig.instances()[standby].config_file();
     let text = fs::read_to_string(&config).unwrap();
@@ -368,8 +368,8 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
     let refusal =
         said(&apply(&rig, "[postgresql.parameters]\narchive_cleanup_command = 'id'", &[]).await);
     assert!(refusal.contains("forbid_declared"), "{refusal}");
-    told.extend((0..3).map(|at| rig.log(at)));
-    assert!(!told.contains("SECRET"), "{told}");
+    reported.extend((0..3).map(|at| rig.log(at)));
+    assert!(!reported.contains("SECRET"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

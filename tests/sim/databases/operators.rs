@@ -143,9 +143,9 @@ impl World {
     }
 
     /// People look after what is quarantined, and answer what they are asked.
-    pub fn people(&mut self) {
+    pub fn operators(&mut self) {
         let wait = if self.plan.aim.is_some() { 300 * MS } else { 2 * SECOND };
-        self.later(wait, Place::World, Self::people);
+        self.later(wait, Place::World, Self::operators);
         let Some(role) = self.coord.role() else { return };
         let is_out = |row: &regent_core::state::role::row::InstanceRow| {
             row.quarantined.is_some() && matches!(row.directive.order, DesiredRole::Quarantined)

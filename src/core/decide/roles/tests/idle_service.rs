@@ -30,7 +30,7 @@ fn rests(bench: &Bench, later: u64) -> bool {
 }
 
 /// All have just reported, and the leader has looked.
-fn calm() -> Bench {
+fn idle_service() -> Bench {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.decide_for(&ALL, 400);
     // A tick at which it looks.
@@ -42,7 +42,7 @@ fn calm() -> Bench {
 
 #[test]
 fn a_rest_is_short_and_the_same_words_do_not_end_it() {
-    let mut bench = calm();
+    let mut bench = idle_service();
     bench.says("a", |seen| {
         seen.position.as_mut().unwrap().end.0 += 1;
         seen.disk_free_bytes += 1;
@@ -63,23 +63,23 @@ fn news_and_changed_rows_end_a_rest_at_once() {
         |seen| seen.sync_commit_tampering = "synchronous_commit = off".into(),
     ];
     for (at, change) in news.into_iter().enumerate() {
-        let mut bench = calm();
+        let mut bench = idle_service();
         bench.says("a", change);
         assert!(!rests(&bench, 0), "change {at}");
     }
 
-    let mut lost = calm();
+    let mut lost = idle_service();
     let now = at(lost.now);
     lost.facts.record_disconnect(&service(), &name("b"), now);
     assert!(!rests(&lost, 0));
 
-    let mut declared = calm();
+    let mut declared = idle_service();
     let mut changed = spec(ReplicationMode::Quorum);
     changed.description = "other".into();
     declared.put(changed);
     assert!(!rests(&declared, 0));
 
-    let mut paused = calm();
+    let mut paused = idle_service();
     let reason = Reason::from("by hand");
     paused.apply(StateCommand::Role(service(), RoleCommand::SetPause { paused: true, reason }));
     assert!(!rests(&paused, 0));
@@ -87,7 +87,7 @@ fn news_and_changed_rows_end_a_rest_at_once() {
 
 #[test]
 fn a_rest_ends_when_an_agent_falls_silent() {
-    let mut bench = calm();
+    let mut bench = idle_service();
     // `c` says nothing more: it is silent from 600 ms on.
     let heard = bench.now;
     bench.decide_for(&["a", "b"], 550);
@@ -96,7 +96,7 @@ fn a_rest_ends_when_an_agent_falls_silent() {
 
 #[test]
 fn what_grows_into_a_verdict_gets_no_rest() {
-    let mut bench = calm();
+    let mut bench = idle_service();
     let trouble = |seen: &mut Observation| {
         seen.probe = LoginProbeResult::Failed { since_ms: 100, reason: "no answer".into() };
     };

@@ -105,7 +105,7 @@ pub struct State {
     timer: bool,
     requests: Vec<Message>,
     answers: Vec<Message>,
-    is_keeper_gone: bool,
+    is_supervisor_gone: bool,
     running: u8,
     /// Processes that run no more, and are not reaped yet.
     dying: u8,
@@ -146,7 +146,7 @@ pub enum Action {
 
 /// The model.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Keeper {
+pub struct Supervisor {
     /// The rule that is left out.
     pub off: Option<Rule>,
 }
@@ -154,9 +154,9 @@ pub struct Keeper {
 impl State {
     /// Returns whether the line has taken the request.
     fn send(&mut self, request: Message) -> bool {
-        let has_room = self.requests.len() + self.answers.len() < MAX_MESSAGES;
-        self.requests.extend(has_room.then_some(request));
-        has_room
+        let has_capacity = self.requests.len() + self.answers.len() < MAX_MESSAGES;
+        self.requests.extend(has_capacity.then_some(request));
+        has_capacity
     }
 
     fn wants_timer(&self) -> bool {
@@ -178,7 +178,7 @@ impl State {
     }
 }
 
-impl Keeper {
+impl Supervisor {
     fn has(self, rule: Rule) -> bool {
         self.off != Some(rule)
     }
@@ -205,9 +205,9 @@ impl Keeper {
         } else if state.running + state.dying == 0 {
             message = Message::NoneLeft;
         } else {
-            let has_room = state.running > 0 && state.running + state.dying < MAX_PROCESSES;
+            let has_capacity = state.running > 0 && state.running + state.dying < MAX_PROCESSES;
             state.dying += state.running;
-            state.running = u8::from(has_room && !self.has(Rule::OneCall));
+            state.running = u8::from(has_capacity && !self.has(Rule::OneCall));
         }
         state.answers.push(message);
     }
@@ -221,7 +221,7 @@ impl Keeper {
     }
 }
 
-impl Model for Keeper {
+impl Model for Supervisor {
     type State = State;
     type Action = Action;
 
@@ -244,14 +244,14 @@ impl Model for Keeper {
         let may_wait =
             state.requests.first() == Some(&Message::KillAll) && !self.has(Rule::InOrder);
         let heard = if may_wait { 2 } else { 1 };
-        let requests = (0..state.requests.len().min(heard)).filter(|_| !state.is_keeper_gone);
+        let requests = (0..state.requests.len().min(heard)).filter(|_| !state.is_supervisor_gone);
         actions.extend(requests.map(Action::Obey));
-        let has_room = state.running + state.dying < MAX_PROCESSES;
+        let has_capacity = state.running + state.dying < MAX_PROCESSES;
         let possible = [
             (Action::AskTimer, state.asked_timer != state.wants_timer()),
             (Action::Renew, state.init == Init::Running && state.lease == Lease::Counts),
             (Action::Hear, !state.answers.is_empty()),
-            (Action::Fork, state.running > 0 && has_room),
+            (Action::Fork, state.running > 0 && has_capacity),
             (Action::Finish, state.running > 0),
             (Action::Reap, state.dying > 0),
             (Action::Expire, state.lease == Lease::Counts),
@@ -282,8 +282,8 @@ impl Model for Keeper {
             Action::Reap => next.dying -= 1,
             Action::Expire => next.lease = Lease::Over,
         }
-        next.is_keeper_gone |= next.timer && next.lease == Lease::Over;
-        if next.is_keeper_gone && self.has(Rule::Traced) {
+        next.is_supervisor_gone |= next.timer && next.lease == Lease::Over;
+        if next.is_supervisor_gone && self.has(Rule::Traced) {
             next.end_namespace();
         }
         Some(next)

@@ -24,17 +24,17 @@ impl World {
     pub fn steer_cutovers(&mut self) {
         let wait = self.random.between(200 * MS, 2 * SECOND);
         self.later(wait, Place::World, Self::steer_cutovers);
-        let (reason, is_calm) = ("because".to_owned(), self.now >= self.calm);
+        let (reason, is_fault_free) = ("because".to_owned(), self.now >= self.faults_end);
         let open = self.cutover().filter(|row| row.is_open()).map(|row| (row.id, row.stage));
         match open {
-            Some((id, CutoverPhase::Ask)) if !is_calm && self.random.chance(600) => {
+            Some((id, CutoverPhase::Ask)) if !is_fault_free && self.random.chance(600) => {
                 self.cutovers.approved.insert(id);
                 self.change_cutover(CutoverChange::Approve { id, reason: reason.into() });
             }
-            Some((id, _)) if !is_calm && self.random.chance(30) => {
+            Some((id, _)) if !is_fault_free && self.random.chance(30) => {
                 self.change_cutover(CutoverChange::GiveUp { id, reason: reason.into() });
             }
-            None if !is_calm && self.random.chance(500) => self.begin_cutover(),
+            None if !is_fault_free && self.random.chance(500) => self.begin_cutover(),
             _ => {}
         }
     }
@@ -49,7 +49,7 @@ impl World {
             0..6 => {
                 let first = self.fresh();
                 self.cutovers.moments.entry(moment).or_insert(first);
-                wait = self.random.between(MS, 2 * SECOND).min(self.calm - self.now);
+                wait = self.random.between(MS, 2 * SECOND).min(self.faults_end - self.now);
                 CutoverGoal::Restore { of: service_name(), to: Some(moment), delayed: None }
             }
             6..10 => CutoverGoal::Upgrade { version: 18, way: UpgradeMethod::Logical },
@@ -68,7 +68,7 @@ impl World {
 
     /// The cutover has entered a stage, or has ended.
     pub(super) fn disturb_stage(&mut self, row: &CutoverRow) {
-        if row.stage < CutoverPhase::Ready || self.now + 3 * SECOND >= self.calm {
+        if row.stage < CutoverPhase::Ready || self.now + 3 * SECOND >= self.faults_end {
             return;
         }
         let wait = self.random.between(1, 150 * MS);

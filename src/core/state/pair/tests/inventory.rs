@@ -23,7 +23,7 @@ fn records(grants: &[(u32, u64, bool)]) -> SiteFact {
 }
 
 fn restored() -> Bench {
-    let mut bench = Bench::calm();
+    let mut bench = Bench::steady();
     bench.restore();
     PairSide::BOTH.into_iter().for_each(|side| bench.adopt(side));
     bench
@@ -67,18 +67,18 @@ fn a_site_without_a_copy_gets_no_partition_and_loads_everything() {
 }
 
 #[test]
-fn a_survey_with_a_partition_that_the_backup_lacks_is_refused() {
+fn an_inventory_with_a_partition_that_the_backup_lacks_is_refused() {
     refused(restored().report(EU, records(&[(3, 900, true)])), "is not declared");
 }
 
 #[test]
-fn a_survey_counts_only_while_the_log_waits_for_it() {
-    unchanged(Bench::calm().report(EU, records(&[(2, 900, true)])));
+fn an_inventory_is_accepted_only_while_the_coordinators_wait_for_it() {
+    unchanged(Bench::steady().report(EU, records(&[(2, 900, true)])));
 }
 
 #[test]
-fn a_recorded_pledge_resumes_the_takeover_without_the_lost_site() {
-    let mut bench = Bench::calm();
+fn a_recorded_detach_promise_resumes_the_takeover_without_the_lost_site() {
+    let mut bench = Bench::steady();
     bench.restore();
     bench.adopt(US);
     done(bench.report(

@@ -47,7 +47,7 @@ impl Counts {
 
 /// The lasting faults of an episode, and its judge.
 #[derive(Debug, Default)]
-pub struct Upkeep {
+pub struct RoutineMaintenance {
     /// No server starts before this time: a setting is wrong.
     pub starts_fail_until: Time,
     /// This standby replays nothing beyond this position until then, and so cannot connect again.
@@ -82,8 +82,13 @@ impl World {
     /// Begins a lasting fault, and the disruption beside it.
     pub(super) fn episode(&mut self) {
         let holder = self.coord.role().and_then(|role| role.holder.as_ref()).map(index_of);
-        let Some(primary) = holder.filter(|_| self.now + SETTLES + EPISODE < self.calm) else {
-            return self.later(self.calm.saturating_sub(self.now), Place::World, Self::calm_down);
+        let Some(primary) = holder.filter(|_| self.now + SETTLES + EPISODE < self.faults_end)
+        else {
+            return self.later(
+                self.faults_end.saturating_sub(self.now),
+                Place::World,
+                Self::end_faults,
+            );
         };
         let count = self.plan.instances;
         let standby = (primary + 1 + self.random.index(count - 1)) % count;
@@ -97,9 +102,9 @@ impl World {
         if renames {
             self.stall_replay(standby, end - SETTLES);
         } else if self.random.chance(500) {
-            self.upkeep.starts_fail_until = end;
+            self.routine_maintenance.starts_fail_until = end;
         }
-        self.upkeep.has_spare = count - usize::from(is_dead) > 2;
+        self.routine_maintenance.has_spare = count - usize::from(is_dead) > 2;
         self.later(SETTLES, Place::World, move |world| {
             match renames {
                 true => {
@@ -109,13 +114,14 @@ impl World {
                 }
                 false => world.ask_for_work(),
             }
-            (world.upkeep.acked.1, world.upkeep.excused_until) = (world.now, 0);
+            (world.routine_maintenance.acked.1, world.routine_maintenance.excused_until) =
+                (world.now, 0);
             world.judge_pauses(end);
         });
     }
 
     fn judge_pauses(&mut self, until: Time) {
-        let (acked, maintenance) = (self.check.stats.acked, &mut self.upkeep);
+        let (acked, maintenance) = (self.check.stats.acked, &mut self.routine_maintenance);
         if acked > maintenance.acked.0 || self.now < maintenance.excused_until {
             maintenance.acked = (acked, self.now);
         }
@@ -128,7 +134,7 @@ impl World {
         } else if self.now < until {
             self.later(100 * MS, Place::World, move |world| world.judge_pauses(until));
         } else {
-            self.check.stats.upkeep.episodes += 1;
+            self.check.stats.routine_maintenance.episodes += 1;
             self.later(2 * SETTLES, Place::World, Self::end_episode);
         }
     }
@@ -146,41 +152,45 @@ impl World {
     /// Reads the announcements in the audit records of an entry.
     pub(super) fn hear_of_permits(&mut self, applied: &AppliedEntry) {
         for record in &applied.audit {
-            let counts = &mut self.check.stats.upkeep;
+            let counts = &mut self.check.stats.routine_maintenance;
             let (why, outcome) = (record.why.code(), record.outcome.code());
             let is_rename = why == Some("permit_for_rename");
             counts.renames += u64::from(is_rename);
             counts.revoked += u64::from(record.what == "permit.revoked");
             counts.waits += u64::from(record.what == "work.waits");
             counts.done += u64::from(outcome == Some("work_done"));
-            let fails = self.upkeep.starts_fail_until.saturating_sub(self.now);
+            let fails = self.routine_maintenance.starts_fail_until.saturating_sub(self.now);
             let pause = match outcome {
                 Some("stop_pauses") if is_rename => SECOND,
-                Some("stop_of_primary") if self.upkeep.has_spare => OF_PRIMARY,
+                Some("stop_of_primary") if self.routine_maintenance.has_spare => OF_PRIMARY,
                 // An announcement excuses a failed start only in a service that can have no spare.
                 Some("stop_pauses" | "stop_of_primary") if self.plan.instances == 2 => {
                     OF_PRIMARY + fails
                 }
                 _ => continue,
             };
-            self.upkeep.excused_until = self.upkeep.excused_until.max(self.now + pause);
+            self.routine_maintenance.excused_until =
+                self.routine_maintenance.excused_until.max(self.now + pause);
         }
     }
 
     /// The position up to which WAL can have reached this instance by now.
     pub(super) fn link_limit(&self, i: usize) -> usize {
-        let slow = self.upkeep.slow_link.filter(|(of, ..)| *of == i);
+        let slow = self.routine_maintenance.slow_link.filter(|(of, ..)| *of == i);
         slow.map_or(usize::MAX, |(_, from, since)| from + ((self.now - since) / SECOND) as usize)
     }
 
     pub(super) fn stall_replay(&mut self, standby: usize, until: Time) {
-        self.upkeep.backlog = Some((standby, self.hosts[standby].dir.wal.flushed, until));
+        self.routine_maintenance.backlog =
+            Some((standby, self.hosts[standby].dir.wal.flushed, until));
     }
 
     /// The WAL that a standby has flushed, and cannot replay yet; `None`: it replays.
     pub(super) fn backlog_of(&self, i: usize) -> Option<u64> {
-        let (_, from, _) =
-            self.upkeep.backlog.filter(|(of, _, until)| *of == i && self.now < *until)?;
+        let (_, from, _) = self
+            .routine_maintenance
+            .backlog
+            .filter(|(of, _, until)| *of == i && self.now < *until)?;
         Some(self.hosts[i].dir.wal.flushed.saturating_sub(from) as u64)
     }
 }

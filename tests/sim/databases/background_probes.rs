@@ -41,7 +41,7 @@ impl World {
             .poll_mode()
             .idle_polling_interval()
             .is_some_and(|rest| since + 60 * MS < rest.0);
-        let seen = self.look_at_server(i);
+        let seen = self.observe_server(i);
         let is_same = seen.as_ref().is_some_and(|(_, it)| !it.in_recovery || it.receiver.is_some());
         let running = self.agent(i).machine.local().running;
         let pause = match &seen {
@@ -55,14 +55,14 @@ impl World {
     }
 
     /// A look is wanted now.
-    pub fn look(&mut self, i: usize) {
-        if std::mem::replace(&mut self.agent(i).looks, true) {
+    pub fn poll_server(&mut self, i: usize) {
+        if std::mem::replace(&mut self.agent(i).is_polling, true) {
             return;
         }
         let place = self.agent_place(i);
         self.later(MS / 2, place, move |world| {
-            world.agent(i).looks = false;
-            let seen = world.look_at_server(i);
+            world.agent(i).is_polling = false;
+            let seen = world.observe_server(i);
             world.deliver(i, seen);
         });
     }
@@ -75,7 +75,7 @@ impl World {
         self.later(wait, place, move |world| world.drive(i, AgentEvent::Probed(seen)));
     }
 
-    pub(super) fn look_at_server(&self, i: usize) -> Option<(ClockReading, ServerSnapshot)> {
+    pub(super) fn observe_server(&self, i: usize) -> Option<(ClockReading, ServerSnapshot)> {
         if !self.answers(End::Instance(i), i) {
             return None;
         }
@@ -207,10 +207,10 @@ impl World {
         self.own_commit(i, Kind::Write, 5 * SECOND, Box::new(returned));
     }
 
-    pub(super) fn want_nudges(&mut self, i: usize, is_wanted: bool) {
+    pub(super) fn want_nudges(&mut self, i: usize, is_requested: bool) {
         self.agent(i).nudges += 1;
         let order = self.agent(i).nudges;
-        if is_wanted {
+        if is_requested {
             self.later(MS, self.agent_place(i), move |world| world.nudges(i, order));
         }
     }
@@ -243,8 +243,8 @@ impl World {
         });
     }
 
-    /// A commit of the agent's own; `told` whether it returned in time.
-    pub fn own_commit(&mut self, i: usize, kind: Kind, within: Time, told: OnReturn) -> u64 {
+    /// A commit of the agent's own; `callback` whether it returned in time.
+    pub fn own_commit(&mut self, i: usize, kind: Kind, within: Time, callback: OnReturn) -> u64 {
         let number = self.fresh();
         let place = self.agent_place(i);
         let life = self.agent(i).life;
@@ -252,12 +252,12 @@ impl World {
             true => self.commit_write(i, kind, Waiter::Agent(life, number)),
             false => None,
         };
-        self.agent(i).commits.insert(number, told);
+        self.agent(i).commits.insert(number, callback);
         let wait = if written.is_some() { within } else { MS };
         self.later(wait, place, move |world| {
-            if let Some(told) = world.agent(i).commits.remove(&number) {
+            if let Some(callback) = world.agent(i).commits.remove(&number) {
                 world.give_up(i, |who| matches!(who, Waiter::Agent(_, of) if *of == number));
-                told(world, false);
+                callback(world, false);
             }
         });
         number
@@ -265,8 +265,8 @@ impl World {
 
     /// An own commit returned.
     pub fn returned(&mut self, i: usize, number: u64) {
-        if let Some(told) = self.agent(i).commits.remove(&number) {
-            told(self, true);
+        if let Some(callback) = self.agent(i).commits.remove(&number) {
+            callback(self, true);
         }
     }
 }
