@@ -283,7 +283,7 @@ impl CutoverOrder {
     /// # Errors
     /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
-        postcard::from_bytes(bytes)
+        Ok(postcard::from_bytes(bytes)?)
     }
 
     /// True if this instruction is older than `taken`, which the agent has already accepted. A
@@ -319,6 +319,6 @@ impl CutoverReport {
     /// # Errors
     /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
-        postcard::from_bytes(bytes)
+        Ok(postcard::from_bytes(bytes)?)
     }
 }

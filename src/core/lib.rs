@@ -50,6 +50,7 @@ pub mod id;
 pub mod lease;
 pub mod limits;
 pub mod mutant;
+mod postcard_error;
 pub mod reason;
 pub mod reply;
 pub mod role;
@@ -61,6 +62,4 @@ pub mod time;
 pub mod timing;
 pub mod verify;
 
-/// The error for bytes that are not the postcard encoding of the expected type.
-pub type PostcardError =
-    postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+pub use postcard_error::PostcardError;

@@ -103,7 +103,7 @@ impl CommandEntry {
     /// # Errors
     /// Fails if the bytes are malformed. The caller decides how to handle an unreadable entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
-        postcard::from_bytes(bytes)
+        Ok(postcard::from_bytes(bytes)?)
     }
 
     /// Decodes the command in `body`.
@@ -116,7 +116,7 @@ impl CommandEntry {
         }
         match cbor_codec::decode(&self.body) {
             Ok((command, 0)) => Ok(command),
-            _ => Err(serde::de::Error::custom("the command is not valid CBOR")),
+            _ => Err(crate::PostcardError::InvalidValue),
         }
     }
 }

@@ -132,6 +132,6 @@ impl SiteOrder {
     /// # Errors
     /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
-        postcard::from_bytes(bytes)
+        Ok(postcard::from_bytes(bytes)?)
     }
 }

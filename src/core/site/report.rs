@@ -182,6 +182,6 @@ impl SiteReport {
     /// # Errors
     /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
-        postcard::from_bytes(bytes)
+        Ok(postcard::from_bytes(bytes)?)
     }
 }

@@ -572,5 +572,5 @@ pub(crate) fn encode(command: &Family) -> Vec<u8> {
 
 /// Decodes a command in the positional format. Trailing bytes are an error.
 pub(crate) fn decode(body: &[u8]) -> Result<Family, crate::PostcardError> {
-    postcard::from_bytes_exact::<LegacyCommand>(body).map(Into::into)
+    Ok(postcard::from_bytes_exact::<LegacyCommand>(body)?.into())
 }

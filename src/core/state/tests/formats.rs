@@ -39,7 +39,7 @@ fn commands_are_read_and_written_as_each_release_did() {
             Ok(StateCommand::Cutover(service, change)) if change.level() >= CBOR_ENCODING_LEVEL => {
                 Ok(legacy::command::LegacyCommand::ChangeCutover { service, change })
             }
-            _ => postcard::from_bytes(&entry.body),
+            _ => postcard::from_bytes(&entry.body).map_err(Into::into),
         });
         command.map_err(|why| why.to_string())
     };
