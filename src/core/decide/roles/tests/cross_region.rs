@@ -94,7 +94,7 @@ pub fn a_line_that_heals_withdraws_the_question_and_stops_no_primary() {
     assert_eq!(bench.terms().overrides, [OverridableRule::LossBound, OverridableRule::Scope]);
     assert!(bench.asked().loss.ms > Some(LIMIT_MS - 500) && bench.terms().likely_ms < Some(1_000));
     bench.run(60_000);
-    assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"]);
+    assert_eq!(bench.proposals(), ["PlanFailover", "RequestApproval"]);
     bench.cut(&["a", "b"], false, TICK);
     assert!(bench.vote_on(id, "bob", VoteChoice::YesUnproven).contains("has renewed its lease"));
     bench.quiesce();
@@ -266,7 +266,7 @@ fn a_standby_that_died_with_the_primary_is_no_reason_for_a_fence() {
     bench.cut(&["a", "b"], true, 200);
     bench.says("b", |_| {});
     bench.run(3_000);
-    assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"]);
+    assert_eq!(bench.proposals(), ["PlanFailover", "RequestApproval"]);
 }
 
 #[test]

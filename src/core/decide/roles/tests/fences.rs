@@ -215,7 +215,7 @@ fn the_policy_can_request_one_approval_for_the_best_candidate_after_waiting_for_
         bench.decide_for(&OTHERS, 8_000);
         assert!(bench.proposals().is_empty(), "a lapse may come yet");
         bench.decide_for(&OTHERS, 60_000);
-        let want = if asks { vec!["AskPeople".to_owned()] } else { Vec::new() };
+        let want = if asks { vec!["RequestApproval".to_owned()] } else { Vec::new() };
         assert_eq!(bench.proposals(), want);
         assert!(bench.lines.len() < 8, "{:#?}", bench.lines);
         if !asks {
@@ -251,7 +251,7 @@ fn the_loss_stops_growing_once_the_old_primary_is_fenced_so_approvers_have_time(
     bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
     bench.decide_for(&OTHERS, 9_000);
-    assert_eq!(bench.proposals(), ["AskPeople"]);
+    assert_eq!(bench.proposals(), ["RequestApproval"]);
     let asked = bench.operation().approval.as_ref().unwrap().loss;
     assert_eq!(asked.ms, Some(400), "from the last watermark to the stop, on its own clock");
     bench.decide_for(&OTHERS, 60_000);

@@ -121,7 +121,11 @@ pub(super) fn with_a_running_hook() -> Bench {
     let mut bench = Bench::without_eu(|_| {});
     bench.roles = RoleDecider::with_fence_hook(Some(4_000));
     bench.run(30_000);
-    assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"], "no hook before the approval");
+    assert_eq!(
+        bench.proposals(),
+        ["PlanFailover", "RequestApproval"],
+        "no hook before the approval"
+    );
     assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(500);
     assert_eq!(bench.proposals(), ["BeginHook"]);

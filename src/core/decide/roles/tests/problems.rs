@@ -318,5 +318,5 @@ fn a_replay_that_advances_causes_no_approval_request_and_one_that_stands_still_d
     assert_eq!(bench.proposals(), [""; 0], "{:?}", bench.lines);
     assert!(bench.lines.last().unwrap().contains("waiting for b to replay"), "{:?}", bench.lines);
     bench.decide_for(&["b", "c"], 62_000);
-    assert_eq!(bench.proposals(), ["AskPeople"]);
+    assert_eq!(bench.proposals(), ["RequestApproval"]);
 }

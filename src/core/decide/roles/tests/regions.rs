@@ -155,7 +155,7 @@ pub fn the_primary_stays_in_its_regions() {
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.run(60_000);
     assert_eq!(bench.holder(), "a");
-    assert!(bench.proposed.iter().all(|it| it != "GrantRole" && it != "AskPeople"));
+    assert!(bench.proposed.iter().all(|it| it != "GrantRole" && it != "RequestApproval"));
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_it
     unseen.decide_for(&["a"], 4_900);
     assert!(unseen.proposals().is_empty());
     unseen.decide_for(&["a"], 5_000);
-    assert_eq!(unseen.proposals(), ["AskPeople"]);
+    assert_eq!(unseen.proposals(), ["RequestApproval"]);
     let asked = unseen.operation().approval.clone().unwrap();
     assert!(asked.without_out && asked.candidate == name("a"), "{asked:?}");
     let (service, reason) = (service(), "yes".to_owned());
@@ -135,7 +135,7 @@ fn approval_is_requested_when_an_instance_needed_for_a_proof_stays_unreachable()
         bench.run(29_000);
         assert!(bench.proposals().is_empty(), "they may come back");
         bench.run(7_000);
-        let want: &[&str] = if asks { &["OpenFence", "AskPeople"] } else { &[] };
+        let want: &[&str] = if asks { &["OpenFence", "RequestApproval"] } else { &[] };
         assert_eq!(bench.proposals(), want, "{:#?}", bench.lines);
     }
 }
