@@ -221,3 +221,7 @@ impl DoctorFinding {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "finding_tests.rs"]
+mod tests;
