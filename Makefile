@@ -29,7 +29,7 @@ fix: ## format the code, and rewrite generated code, references and expected res
 	scripts/install/need-rust
 	cargo fmt --all
 	UPDATE=1 cargo test --locked --workspace -q --test generated
-	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib -- state::tests::script summary::code
+	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib -- state::tests::script decide::catalog
 	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-cli --lib -- status::tests declare::tests
 	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
 

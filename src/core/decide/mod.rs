@@ -9,6 +9,7 @@
 
 mod admissions;
 pub mod alerts;
+mod catalog;
 pub mod doctor;
 pub mod drills;
 pub mod expiry;

@@ -1,42 +1,15 @@
-//! The findings of `regent doctor`, with their codes and severities. Scripts depend on both, so a
-//! code never changes.
+//! The findings of `regent doctor`. Each one maps to a row of the catalog, which defines its code
+//! and its usual severity.
 #![allow(missing_docs, reason = "advice.rs has the sentence of each variant")]
 
 use super::{AuditLogUsage, FailureDomain};
 use crate::agent::clone_space::CloneFit;
-use crate::decide::summary::{self, Code, HealthProblem};
+use crate::decide::catalog::{Code, FindingCode, FindingSeverity};
+use crate::decide::summary::HealthProblem;
 use crate::id::{InstanceName, NodeId, Revision};
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::spec;
-
-/// Urgency of a finding, ordered from least to most urgent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FindingSeverity {
-    /// A risk that the declaration accepts, or advice.
-    Note,
-    /// The check could not run, because evidence was missing.
-    Unchecked,
-    /// Recovery would need an operator, or a margin is small.
-    Warning,
-    /// A failover or a restore would fail now, or lose commits.
-    Critical,
-}
-
-// The most urgent first.
-worded!(FindingSeverity {
-    Critical = "critical",
-    Warning = "warning",
-    Unchecked = "unchecked",
-    Note = "note",
-});
-
-impl FindingSeverity {
-    /// Parses a severity. An unknown string, such as one from a later release, counts as a warning.
-    pub fn parse(word: &str) -> Self {
-        Self::ALL.into_iter().find(|it| it.as_str() == word).unwrap_or(Self::Warning)
-    }
-}
 
 /// One issue reported by `regent doctor`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,95 +101,71 @@ pub enum RecoveryFinding {
     RestoreUntested { within_ms: u64 },
 }
 
-/// Returns the finding code for a problem from the health summary. Lesser problems share
-/// `service_degraded`, because release 0.2.0 reported them that way and scripts depend on it.
-const fn finding_code(code: Code) -> &'static str {
-    use ConditionKind as Kind;
-    match code {
-        Code::WritesDown
-        | Code::WritesUnknown
-        | Code::FenceWaived
-        | Code::CommitsLost
-        | Code::Paused
-        | Code::CommitsUnprotected
-        | Code::RpoExceeded
-        | Code::FencerWeak
-        | Code::FencerSlow
-        | Code::FencerNoDeadline
-        | Code::DiskLow
-        | Code::DrillFailed
-        | Code::DrillDue
-        | Code::BackupMissing
-        | Code::BackupOld
-        | Code::ArchiveBehind
-        | Code::Condition(
-            Kind::DiskFull
-            | Kind::ArchiveFails
-            | Kind::ArchiveGap
-            | Kind::BackupDamaged
-            | Kind::ArchiveUnreadable
-            | Kind::ArchiveForeign
-            | Kind::CertificateExpires,
-        ) => code.as_str(),
-        _ => "service_degraded",
-    }
-}
-
 impl DoctorFinding {
-    pub const fn code_and_severity(&self) -> (&'static str, FindingSeverity) {
-        use FindingSeverity::{Critical, Note, Unchecked, Warning};
+    /// Returns the code's stable string, and the severity of this finding.
+    pub fn code_and_severity(&self) -> (&'static str, FindingSeverity) {
+        let code = self.code();
+        let severity = match self {
+            Self::Listed(problem) => problem.severity.into(),
+            Self::SinglePoint { severity, .. }
+            | Self::Cluster(ClusterRisk::NodesTogether(_, severity)) => *severity,
+            // A freeze is normal in the problem list, but it makes a failover wait for approval.
+            Self::Frozen(..) => FindingSeverity::Warning,
+            // This is only advice, because the service's tier sets no limit on the age of a drill.
+            Self::Recovery(RecoveryFinding::DrillOld { .. }) => FindingSeverity::Note,
+            _ => code.severity(),
+        };
+        (code.as_str(), severity)
+    }
+
+    const fn code(&self) -> FindingCode {
         match self {
             Self::Cluster(risk) => match risk {
-                ClusterRisk::NoLeader { .. } => ("no_leader", Critical),
-                ClusterRisk::NoSpareNode { .. } => ("no_spare_node", Warning),
-                ClusterRisk::NodesTogether(_, severity) => ("nodes_colocated", *severity),
-                ClusterRisk::NodeDown(_) => ("node_down", Warning),
-                ClusterRisk::NodeImpaired(..) => ("node_impaired", Warning),
-                ClusterRisk::NodeUnchecked(_) => ("node_unchecked", Unchecked),
-                ClusterRisk::HistoryLarge(..) => ("audit_history_large", Warning),
-                ClusterRisk::CertificateExpires(_) => ("certificate_expires", Warning),
-                ClusterRisk::AuthorityExpires(_) => ("authority_expires", Warning),
-                ClusterRisk::ServicesUnchecked { .. } => ("services_unchecked", Unchecked),
+                ClusterRisk::NoLeader { .. } => FindingCode::NoLeader,
+                ClusterRisk::NoSpareNode { .. } => FindingCode::NoSpareNode,
+                ClusterRisk::NodesTogether(..) => FindingCode::NodesColocated,
+                ClusterRisk::NodeDown(_) => FindingCode::NodeDown,
+                ClusterRisk::NodeImpaired(..) => FindingCode::NodeImpaired,
+                ClusterRisk::NodeUnchecked(_) => FindingCode::NodeUnchecked,
+                ClusterRisk::HistoryLarge(..) => FindingCode::AuditHistoryLarge,
+                ClusterRisk::CertificateExpires(_) => {
+                    FindingCode::Problem(Code::Condition(ConditionKind::CertificateExpires))
+                }
+                ClusterRisk::AuthorityExpires(_) => FindingCode::AuthorityExpires,
+                ClusterRisk::ServicesUnchecked { .. } => FindingCode::ServicesUnchecked,
             },
-            Self::Listed(problem) => {
-                let severity = match problem.severity {
-                    summary::Severity::Critical => Critical,
-                    summary::Severity::Ok => Note,
-                    summary::Severity::Warning | summary::Severity::Unknown => Warning,
-                };
-                (finding_code(problem.code), severity)
-            }
-            Self::Paused { .. } => ("paused", Warning),
-            Self::Frozen(..) => ("frozen", Warning),
-            Self::SinglePoint { domain, severity, .. } => match domain {
-                FailureDomain::Instance(_) => ("single_point_instance", *severity),
-                FailureDomain::Host(_) => ("single_point_host", *severity),
-                FailureDomain::Zone(_) => ("single_point_zone", *severity),
-                FailureDomain::Region(_) => ("single_point_region", *severity),
+            Self::Listed(problem) => problem.code.finding_code(),
+            Self::Paused { .. } => FindingCode::Problem(Code::Paused),
+            Self::Frozen(..) => FindingCode::Problem(Code::Frozen),
+            Self::SinglePoint { domain, .. } => match domain {
+                FailureDomain::Instance(_) => FindingCode::SinglePointInstance,
+                FailureDomain::Host(_) => FindingCode::SinglePointHost,
+                FailureDomain::Zone(_) => FindingCode::SinglePointZone,
+                FailureDomain::Region(_) => FindingCode::SinglePointRegion,
             },
-            Self::PolicyCannotHold(_) => ("policy_cannot_hold", Warning),
-            Self::PolicyRisky(_) => ("policy_risky", Note),
-            Self::FenceWaiverImplicit => ("fence_waiver_implicit", Note),
-            Self::FailoverUnchecked(_) => ("failover_unchecked", Unchecked),
-            Self::ZonesUnchecked(_) => ("zones_unchecked", Unchecked),
-            Self::BaselineUnchecked(_) => ("baseline_unchecked", Unchecked),
+            Self::PolicyCannotHold(_) => FindingCode::PolicyCannotHold,
+            Self::PolicyRisky(_) => FindingCode::PolicyRisky,
+            Self::FenceWaiverImplicit => FindingCode::FenceWaiverImplicit,
+            Self::FailoverUnchecked(_) => FindingCode::FailoverUnchecked,
+            Self::ZonesUnchecked(_) => FindingCode::ZonesUnchecked,
+            Self::BaselineUnchecked(_) => FindingCode::BaselineUnchecked,
             Self::Instance(_, finding) => match finding {
-                InstanceFinding::Silent => ("instance_unchecked", Unchecked),
-                InstanceFinding::DiskUnchecked => ("disk_unchecked", Unchecked),
+                InstanceFinding::Silent => FindingCode::InstanceUnchecked,
+                InstanceFinding::DiskUnchecked => FindingCode::DiskUnchecked,
                 InstanceFinding::CloneLacksSpace(CloneFit::ForBoth | CloneFit::ForOne) => {
-                    ("clone_replaces_data", Note)
+                    FindingCode::CloneReplacesData
                 }
                 InstanceFinding::CloneLacksSpace(CloneFit::Ask | CloneFit::Short(_)) => {
-                    ("clone_lacks_room", Warning)
+                    FindingCode::CloneLacksRoom
                 }
-                InstanceFinding::CommitsSlow { .. } => ("commit_latency_unusual", Warning),
-                InstanceFinding::LagUnusual { .. } => ("lag_unusual", Warning),
+                InstanceFinding::CommitsSlow { .. } => FindingCode::CommitLatencyUnusual,
+                InstanceFinding::LagUnusual { .. } => FindingCode::LagUnusual,
             },
             Self::Recovery(readiness) => match readiness {
-                RecoveryFinding::BackupsUnchecked => ("backups_unchecked", Unchecked),
-                RecoveryFinding::PastGaps => ("archive_past_gap", Note),
-                RecoveryFinding::DrillOld { .. } => ("drill_old", Note),
-                RecoveryFinding::RestoreUntested { .. } => ("restore_untested", Note),
+                RecoveryFinding::BackupsUnchecked => FindingCode::BackupsUnchecked,
+                RecoveryFinding::PastGaps => FindingCode::ArchivePastGap,
+                RecoveryFinding::DrillOld { .. } => FindingCode::Problem(Code::DrillDue),
+                RecoveryFinding::RestoreUntested { .. } => FindingCode::RestoreUntested,
             },
         }
     }

@@ -20,9 +20,10 @@ pub use self::baseline::Baselines;
 pub use self::coordinators::{AuditLogUsage, examine_audit_log, examine_voters};
 pub use self::domain::FailureDomain;
 pub use self::finding::{
-    ClusterRisk, DoctorFinding, FailureConsequence, FindingSeverity, InstanceFinding,
-    PolicyShortfall, RecoveryFinding,
+    ClusterRisk, DoctorFinding, FailureConsequence, InstanceFinding, PolicyShortfall,
+    RecoveryFinding,
 };
+pub use super::catalog::FindingSeverity;
 use super::roles::LeaderView;
 use super::summary::ServiceSummary;
 use super::voters::Voter;

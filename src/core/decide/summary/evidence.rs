@@ -1,9 +1,9 @@
 //! Gathers the inputs for one service's health summary: its replicated state and its agents' recent
 //! reports. An old report is treated as missing.
 
-use super::code::Code;
 use super::value::HealthProblem;
 use crate::calendar::format_utc;
+use crate::decide::catalog::Code;
 use crate::decide::facts::InstanceFact;
 use crate::decide::roles::LeaderView;
 use crate::id::InstanceName;

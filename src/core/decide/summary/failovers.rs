@@ -1,10 +1,10 @@
 //! Reports the problems that a failover leaves behind, such as a waived fencing proof or lost
 //! commits, and any long WAL replay that a failover is waiting for.
 
-use super::code::Code;
 use super::evidence::HealthEvidence;
 use super::value::HealthProblem;
 use crate::calendar::format_utc;
+use crate::decide::catalog::Code;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;

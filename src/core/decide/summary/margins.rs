@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::code::{Code, Severity};
 use super::evidence::HealthEvidence;
 use super::value::HealthProblem;
 use crate::calendar::{TimeSpan, format_utc};
+use crate::decide::catalog::{Code, Severity};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;

@@ -5,7 +5,6 @@
 //! A summary is based on the agents' recent measurements, never on an old report. No failover
 //! decision depends on it.
 
-mod code;
 mod evidence;
 mod failovers;
 mod lag;
@@ -19,7 +18,6 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-pub use self::code::{Code, Severity};
 use self::evidence::HealthEvidence;
 pub use self::evidence::MAX_REPORT_AGE_MS;
 pub(super) use self::failovers::approximate_duration;
@@ -34,6 +32,7 @@ pub use self::value::{
     WriteAvailability,
 };
 pub use self::writes::MAX_TEST_COMMIT_AGE_MS;
+pub use super::catalog::{Code, Severity};
 use super::health::LeaderTenure;
 use super::roles::LeaderView;
 use crate::id::{InstanceName, ServiceName};

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::code::{ARCHIVE_GAP_CRITICAL_MS, Code, Severity};
 use super::evidence::HealthEvidence;
 use super::margins::{LastDrills, last_drills};
 use super::value::{HealthProblem, InstanceState, ServiceSummary, WriteAvailability};
 use crate::calendar::TimeSpan;
+use crate::decide::catalog::{Code, Severity};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
@@ -22,6 +22,10 @@ use crate::state::drills::DrillOutcome;
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::state::windows::WindowKind;
+
+/// Age at which a gap in the WAL archive becomes critical. Before then, the agent should have
+/// repaired it by taking a backup.
+const ARCHIVE_GAP_CRITICAL_MS: u64 = 3_600_000;
 
 /// A standby that streams and is this far behind, in receiving or in replay, slows a failover.
 const LAGGING_BYTES: u64 = 64 << 20;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::code::Code;
 use super::evidence::HealthEvidence;
 use super::lag::WalHistory;
 use super::value::{HealthProblem, InstanceState, InstanceSummary, Lag, LossExposure};
 use crate::agent::STREAM_SILENT_MS;
+use crate::decide::catalog::Code;
 use crate::decide::health::ServiceHealth;
 use crate::id::InstanceName;
 use crate::reason;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::code::{Code, Severity};
+use crate::decide::catalog::{Code, Severity};
 use crate::id::{InstanceName, Locality, Revision, ServiceName};
 use crate::reason::Reason;
 use crate::role::observe::{RestorableRanges, ServerRunState};

@@ -1,9 +1,9 @@
 //! Determines whether a service accepts writes and, if not, the cause and the operator's next step.
 //! Writes are reported as ok only if a test commit by the primary's agent has just succeeded.
 
-use super::code::{Code, Severity};
 use super::evidence::HealthEvidence;
 use super::value::{HealthProblem, WriteAvailability};
+use crate::decide::catalog::{Code, Severity};
 use crate::decide::failsafe_routes;
 use crate::decide::roles::LeaderView;
 use crate::decide::roles::verdict::{self, PrimaryVerdict};

@@ -1,8 +1,12 @@
+//! Tests the catalog.
+//!
 //! Generates the table of problem codes in docs/problems.md, and rewrites it if `UPDATE=1` is set.
 //! The rows, their order, the severities and the alerts come from [`Code`]. The meaning and advice
 //! of each code are written by hand on that page, and are preserved.
 
-use super::{Code, Severity};
+use std::collections::BTreeSet;
+
+use super::{Code, FindingCode, Severity};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/problems.md");
 const BEGIN: &str = "<!-- begin codes -->\n";
@@ -41,5 +45,23 @@ fn the_manual_lists_each_code_with_its_severity_and_its_alert() {
 fn only_a_remark_has_no_alert() {
     for code in Code::all() {
         assert_eq!(code.alert().is_none(), code.severity() == Severity::Ok, "{}", code.as_str());
+    }
+}
+
+#[test]
+fn no_word_appears_twice() {
+    let doctor_only = FindingCode::DOCTOR_ONLY.iter().map(|code| code.as_str());
+    let mut seen = BTreeSet::new();
+    for word in Code::all().map(Code::as_str).chain(doctor_only) {
+        assert!(seen.insert(word), "`{word}` appears twice");
+    }
+}
+
+#[test]
+fn the_manual_lists_each_doctor_only_code_with_its_usual_severity() {
+    let page = include_str!("../../../docs/doctor.md");
+    for code in FindingCode::DOCTOR_ONLY {
+        let start = format!("| `{}` | {}", code.as_str(), code.severity());
+        assert!(page.contains(&start), "docs/doctor.md needs a row that starts with: {start}");
     }
 }
