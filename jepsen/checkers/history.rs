@@ -14,7 +14,7 @@
 //! | `election` | `campaign` | the first value, a unique number | `epoch` that it won, `scope` |
 //! | `election` | `proclaim` | a unique number; `fail`: refused | `epoch` (also in `invoke`), `scope` |
 //! | `election` | `resign` | `null` | `epoch` (also in `invoke`), `scope` |
-//! | `election` | `read` | the holder's value; `null`: no holder is reported | highest `epoch` ever, `scope` |
+//! | `election` | `read` | the holder's value; `null`: none reported | highest `epoch` ever, `scope` |
 //! | `watch` | `change` | `{"revision":81,"name":"w/3"}`: a writer's change was acknowledged | |
 //! | `watch` | `snapshot` | `{"revision":80}`: events follow it; a later one means "compacted" | `path` |
 //! | `watch` | `event` | `{"revision":81,"name":"w/3"}` | `path`: the watcher |

@@ -243,7 +243,9 @@ async fn run_stream(
                 let forwarded = match message {
                     Ok(Some(FromCoordinator::Answer(number, outcome))) => {
                         let refused = match &outcome {
-                            AgentRequestOutcome::Refused(refused) if number == HELLO_REQUEST_NUMBER => Some(refused.transient),
+                            AgentRequestOutcome::Refused(refused) if number == HELLO_REQUEST_NUMBER => {
+                                Some(refused.transient)
+                            }
                             _ => None,
                         };
                         let forwarded = heard.send(LinkMessage::Answer(number, outcome)).await;

@@ -141,7 +141,8 @@ impl CliError {
             "hint": self.hint,
             "rule": self.rule,
             "request": self.request_id,
-            "reason": self.reason.as_deref().and_then(reason_to_proto).as_ref().map(crate::render::json::reason),
+            "reason": self.reason.as_deref().and_then(reason_to_proto).as_ref()
+                .map(crate::render::json::reason),
         }})
     }
 }

@@ -8,17 +8,16 @@
 //! the caller's [`ServerProcess`]. An engine also makes no decisions: the agent decides when to
 //! promote, which upstream to follow and which standbys are synchronous. All SQL is in `postgres`.
 //!
-//! | module | contents |
-//! |---|---|
-//! | `engine` | the trait [`Engine`], for role changes, and [`ServerProcess`] |
-//! | `capability` | one trait each for probes, settings, slots, rebuilds, archiving, staging, sites and comparisons |
-//! | `facts` | what an engine reports |
-//! | `checks` | configuration and health problems that an engine detects in advance |
-//! | `orders` | inputs to an engine: roles, upstreams and synchronous standby names |
-//! | `error` | one enum for each family of operations |
-//! | `answer` | which errors prove that a server is alive |
-//! | `procfs` | where the server's processes are looked up |
-//! | `postgres` | the implementation for PostgreSQL 13 to 18 |
+//! - `engine`: the trait [`Engine`], for role changes, and [`ServerProcess`].
+//! - `capability`: one trait each for probes, settings, slots, rebuilds, archiving, staging, sites
+//!   and comparisons.
+//! - `facts`: what an engine reports.
+//! - `checks`: configuration and health problems that an engine detects in advance.
+//! - `orders`: inputs to an engine: roles, upstreams and synchronous standby names.
+//! - `error`: one enum for each family of operations.
+//! - `answer`: which errors prove that a server is alive.
+//! - `procfs`: where the server's processes are looked up.
+//! - `postgres`: the implementation for PostgreSQL 13 to 18.
 
 mod answer;
 mod capability;

@@ -166,13 +166,18 @@ impl StreamState<'_> {
             let mut should_poll = true;
             tokio::select! {
                 heard = stream.receiver.next() => match heard.ok()?? {
-                    FromCoordinator::Answer(HELLO_REQUEST_NUMBER, AgentRequestOutcome::Accepted { boot, .. }) => *self.boot = boot,
+                    FromCoordinator::Answer(
+                        HELLO_REQUEST_NUMBER,
+                        AgentRequestOutcome::Accepted { boot, .. },
+                    ) => *self.boot = boot,
                     FromCoordinator::Answer(HELLO_REQUEST_NUMBER, _) => return None,
                     FromCoordinator::Answer(to, _) if to == self.last_request_id => {
                         self.pending_request = None;
                         continue;
                     }
-                    FromCoordinator::Call if self.probes.poll_mode.idle_polling_interval().is_some() => self.last_report = None,
+                    FromCoordinator::Call if self.probes.poll_mode.idle_polling_interval().is_some() => {
+                        self.last_report = None;
+                    }
                     FromCoordinator::Instruction(new) => instruction = Some(new),
                     _ => {}
                 },

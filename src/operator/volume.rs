@@ -17,7 +17,8 @@ pub enum ResizeBlocker {
     Refused(String),
 }
 
-const REPLACE_CLAIMS_HINT: &str = "to apply the change, delete the PersistentVolumeClaims one at a time, and the operator \
+const REPLACE_CLAIMS_HINT: &str = "to apply the change, \
+    delete the PersistentVolumeClaims one at a time, and the operator \
      replaces each";
 
 fn requested_size(claim: &Value) -> &str {

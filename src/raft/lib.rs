@@ -6,13 +6,12 @@
 //! an [`api::Transport`] and the disk a [`store::vfs::Vfs`], so the simulator runs the same code as
 //! production.
 //!
-//! | module | purpose |
-//! |---|---|
-//! | [`api`] | the traits that callers implement, and the status and error types |
-//! | `consensus`, `serve`, `members`, `reads`, `status`, `compaction` | the `Consensus` handle and its tasks |
-//! | `log_store`, `machine`, `network`, `wire`, `types` | implementations of openraft's traits |
-//! | [`runtime`] | tokio with hooks for the simulator |
-//! | [`store`] | the log and the snapshots on disk |
+//! - [`api`]: the traits that callers implement, and the status and error types.
+//! - `consensus`, `serve`, `members`, `reads`, `status`, `compaction`: the `Consensus` handle and
+//!   its tasks.
+//! - `log_store`, `machine`, `network`, `wire`, `types`: implementations of openraft's traits.
+//! - [`runtime`]: tokio with hooks for the simulator.
+//! - [`store`]: the log and the snapshots on disk.
 
 // The `NotLeader` error contains the leader's `Member` by value. It is rare and handled
 // immediately, so boxing it would only complicate every caller.

@@ -114,7 +114,12 @@ pub async fn run(context: &CommandContext, args: AgentBackupArgs) -> CliResult {
         let BackupListing { backups: all, warnings } =
             found.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
         warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));
-        let one = |(it, leads): &(ArchivedBackup, bool)| json!({ "backup": as_json(it), "is_current": leads });
+        let one = |(it, leads): &(ArchivedBackup, bool)| {
+            json!({
+                "backup": as_json(it),
+                "is_current": leads,
+            })
+        };
         let page = || {
             let old =
                 |leads: bool| if leads { "" } else { " (not in the history of the current data)" };

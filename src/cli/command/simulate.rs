@@ -44,7 +44,13 @@ pub struct SimulateArgs {
     #[arg(long, value_name = "REGION", value_delimiter = ',', group = "faults")]
     region_down: Vec<String>,
     /// Simulate replication lag on a standby, such as pg2=30s
-    #[arg(long, value_name = "INSTANCE=TIME", value_delimiter = ',', value_parser = parse_lag, group = "faults")]
+    #[arg(
+        long,
+        value_name = "INSTANCE=TIME",
+        value_delimiter = ',',
+        value_parser = parse_lag,
+        group = "faults"
+    )]
     lag: Vec<(String, u64)>,
 }
 

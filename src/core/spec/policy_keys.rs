@@ -52,12 +52,14 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "quorum mode: what happens when fewer than `min_sync_standbys` standbys are left. \
             `\"block\"`: commits wait. `\"degrade\"`: commits continue without a synchronous \
             standby, so a failover can lose them", ..KEY_DEFAULTS },
-    PolicyKey { name: "on_lowered_sync", kind: Word(|it| &mut it.on_lowered_sync), level: STRICT_SYNC_COMMIT_LEVEL,
+    PolicyKey { name: "on_lowered_sync", kind: Word(|it| &mut it.on_lowered_sync),
+        level: STRICT_SYNC_COMMIT_LEVEL,
         guard: IfWeaker(10, |was, now| now.safer(was).on_lowered_sync != now.on_lowered_sync),
         comment: "report: show sessions that lower synchronous_commit | strict: terminate them",
         meaning: "quorum mode: what happens when a session, role or database lowers \
             `synchronous_commit`. `\"report\"`: Regent reports it. `\"strict\"`: Regent also \
-            terminates such sessions, and refuses logins of such roles and to such databases", ..KEY_DEFAULTS },
+            terminates such sessions, and refuses logins of such roles and to such databases",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "on_coordinator_loss", kind: Word(|it| &mut it.on_coordinator_loss),
         comment: "a primary without coordinators. hold: runs while standbys acknowledge | \
             stop: stops",
@@ -70,7 +72,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "where an automatic failover may promote a standby: in the old primary's zone, in \
             its region, or anywhere", ..KEY_DEFAULTS },
     PolicyKey { name: "ask_before_failover", kind: Word(|it| it.ask_before_failover.get_or_insert_default()),
-        level: DISASTER_RECOVERY_LEVEL, guard: IfWeaker(14, |was, now| now.failover_approval() < was.failover_approval()),
+        level: DISASTER_RECOVERY_LEVEL,
+        guard: IfWeaker(14, |was, now| now.failover_approval() < was.failover_approval()),
         comment: "never | leaves_region | leaves_zone | always: which failovers wait for approval",
         meaning: "which automatic failovers \
             [wait for approval](approvals.md#require-approval-before-a-failover) even when Regent can \
@@ -129,7 +132,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         comment: "the primary stops after this long without coordinators, to limit data loss. 0: \
             never",
         meaning: "quorum mode: the primary stops this long after its last lease renewal, which \
-            [limits the data loss when a region fails](regions.md#declare-the-service). 0: never", ..KEY_DEFAULTS },
+            [limits the data loss when a region fails](regions.md#declare-the-service). 0: never",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "tier", kind: Small(|it| &mut it.placement.tier), level: PLACEMENT_LEVEL,
         allowed: "0 to 9",
         comment: "importance, from 0 (highest) to 9. It sets the order of moves in \
@@ -147,7 +151,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "each instance's [share of the read traffic](routing.md#shift-reads)", ..KEY_DEFAULTS },
     PolicyKey { name: "detection", kind: Table,
         comment: "how long a fault may last before a failover. A dead process fails over at once",
-        meaning: "[how long a fault may last before a failover starts](health.md#slow-is-not-dead)", ..KEY_DEFAULTS },
+        meaning: "[how long a fault may last before a failover starts](health.md#slow-is-not-dead)",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "detection.silent_host_ms", kind: Number(|it| &mut it.detection.silent_host_ms),
         level: DETECTION_LEVEL, allowed: "600 to `ttl_ms`",
         comment: "neither the coordinators nor the other instances can reach the host",
@@ -202,7 +207,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         guard: IfWeaker(5, |was, now| now.approvals.lifetime_ms() > was.approvals.lifetime_ms()),
         allowed: "0, or at least 10000 and twice `hold_limit_ms`",
         comment: "an approval request expires after this time, and a new one opens. 0: never",
-        meaning: "an approval request expires after this time, and Regent opens a new one. 0: never", ..KEY_DEFAULTS },
+        meaning: "an approval request expires after this time, and Regent opens a new one. 0: never",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "approvals.explicit_fence_waiver",
         kind: Flag(|it| it.approvals.explicit_fence_waiver.get_or_insert_default()), level: EVIDENCE_LEVEL,
         guard: IfWeaker(17, |was, now| {
@@ -221,7 +227,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "await_routers.percent", kind: Small(|it| &mut it.await_routers.percent),
         level: ROUTER_DRAIN_LEVEL, allowed: "0 to 100",
         comment: "the percentage of routers that must have applied the change. 0: do not wait",
-        meaning: "the percentage of routers that must have applied the change. 0: do not wait", ..KEY_DEFAULTS },
+        meaning: "the percentage of routers that must have applied the change. 0: do not wait",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "await_routers.within_ms", kind: Number(|it| &mut it.await_routers.within_ms),
         level: ROUTER_DRAIN_LEVEL, allowed: "up to 60,000",
         comment: "the maximum time to wait for the routers",
@@ -233,10 +240,12 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         ..KEY_DEFAULTS },
     // Changing the check always needs approval, because the agents run its query with a password
     // from their passfile.
-    PolicyKey { name: "check.user", kind: Text(|it| &mut check_mut(it).user), guard: Always, example: "\"app\"",
+    PolicyKey { name: "check.user", kind: Text(|it| &mut check_mut(it).user), guard: Always,
+        example: "\"app\"",
         default: "required", allowed: "any role except Regent's own",
         comment: "its password is in each agent's passfile",
-        meaning: "the role that logs in. Its password is in each agent's `postgres.passfile`", ..KEY_DEFAULTS },
+        meaning: "the role that logs in. Its password is in each agent's `postgres.passfile`",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "check.database", kind: Text(|it| &mut check_mut(it).database), guard: Always,
         example: "\"orders\"", default: "required",
         meaning: "the database in which the query runs", ..KEY_DEFAULTS },
@@ -279,7 +288,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "follow.user", kind: Text(|it| &mut follow_mut(it).user), guard: Always,
         example: "\"replicator\"", default: "required",
         comment: "its password is in each agent's passfile",
-        meaning: "the replication role. Its password is in each agent's `postgres.passfile`", ..KEY_DEFAULTS },
+        meaning: "the replication role. Its password is in each agent's `postgres.passfile`",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "follow.superuser", kind: Text(|it| &mut follow_mut(it).superuser), guard: Always,
         comment: "the agents log in to their local servers as this role, without a password",
         meaning: "a superuser of the source. The agents use this role only to log in to their local \
@@ -287,7 +297,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "follow.slot_prefix", kind: Text(|it| &mut follow_mut(it).slot_prefix), default: "none",
         allowed: "up to 30 characters: `a-z`, `0-9` and `_`",
         comment: "if set, every instance has a slot on the source, which can fill the source's disk",
-        meaning: "if set, every instance uses the replication slot `PREFIX_INSTANCE` on the source", ..KEY_DEFAULTS },
+        meaning: "if set, every instance uses the replication slot `PREFIX_INSTANCE` on the source",
+        ..KEY_DEFAULTS },
     PolicyKey { name: "follow.ca", kind: Text(|it| &mut follow_mut(it).ca), guard: Always, default: "none",
         allowed: "a file on each host",
         comment: "a CA file on each host. Without it, the source's certificate is not checked",

@@ -211,7 +211,8 @@ pub const EVIDENCE_LEVEL: u32 = 20;
 /// before it misreads a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is at feature level {cluster_level}, this binary reads up to {binary_level}: install the newer release"
+    "the cluster is at feature level {cluster_level}, this binary reads up to {binary_level}: \
+     install the newer release"
 )]
 pub struct VersionBarrier {
     /// The cluster's replicated feature level.

@@ -1,21 +1,22 @@
 //! Implements `Engine` for PostgreSQL 13 to 18. All of Regent's SQL is in this folder.
 //!
-//! | module | contents |
-//! |---|---|
-//! | `engine` | the trait's methods, which delegate to the other modules |
-//! | `instance`, `options`, `names` | an instance, its paths and options, and the names of Regent's objects in it |
-//! | `programs`, `environment`, `task` | running PostgreSQL's programs, their environment, and blocking work |
-//! | `connection` | sessions, logins and the state of a running server |
-//! | `config` | settings from Regent, the service and your installation, and reloads |
-//! | `auth` | `pg_hba.conf`, passwords and TLS |
-//! | `catalog` | the declared roles, databases and extensions |
-//! | `clients` | admitting and rejecting clients, and the health problems that affect them |
-//! | `replication` | standbys, promotion, `synchronous_standby_names` and slots |
-//! | `wal` | records, timelines, checkpoints and the `restore_command` |
-//! | `pgdata`, `basebackup` | work on a stopped data directory: `initdb`, start, `pg_rewind`, adoption and clones |
-//! | `archive`, `staging` | the backup program, and the staged copy of a restore or an upgrade |
-//! | `compare` | comparing a server with its copies |
-//! | `site`, `partitions` | one half of an active-active pair, and the check of its schema |
+//! - `engine`: the trait's methods, which delegate to the other modules.
+//! - `instance`, `options`, `names`: an instance, its paths and options, and the names of Regent's
+//!   objects in it.
+//! - `programs`, `environment`, `task`: running PostgreSQL's programs, their environment, and
+//!   blocking work.
+//! - `connection`: sessions, logins and the state of a running server.
+//! - `config`: settings from Regent, the service and your installation, and reloads.
+//! - `auth`: `pg_hba.conf`, passwords and TLS.
+//! - `catalog`: the declared roles, databases and extensions.
+//! - `clients`: admitting and rejecting clients, and the health problems that affect them.
+//! - `replication`: standbys, promotion, `synchronous_standby_names` and slots.
+//! - `wal`: records, timelines, checkpoints and the `restore_command`.
+//! - `pgdata`, `basebackup`: work on a stopped data directory: `initdb`, start, `pg_rewind`,
+//!   adoption and clones.
+//! - `archive`, `staging`: the backup program, and the staged copy of a restore or an upgrade.
+//! - `compare`: comparing a server with its copies.
+//! - `site`, `partitions`: one half of an active-active pair, and the check of its schema.
 //!
 //! Regent uses three database roles, none of them a superuser. One monitors, promotes and writes
 //! Regent's two tables. One streams WAL. One reads files for a rewind and rows for a comparison.

@@ -189,7 +189,8 @@ impl Programs {
     pub fn untested(&self) -> Option<String> {
         (self.version > NEWEST_TESTED_VERSION).then(|| {
             format!(
-                "PostgreSQL {} is newer than the tested versions ({OLDEST_TESTED_VERSION} to {NEWEST_TESTED_VERSION}); \
+                "PostgreSQL {} is newer than the tested versions ({OLDEST_TESTED_VERSION} to \
+                 {NEWEST_TESTED_VERSION}); \
                  rehearse a failover before you rely on it",
                 self.version
             )

@@ -117,7 +117,9 @@ impl NodeContext {
             tokio::select! {
                 () = self.service_rows.roles_changed() => {}
                 () = self.observations.changed(), if !idle => {}
-                Some((service, succeeded)) = pending.work.next() => pending.record_finished(service, succeeded),
+                Some((service, succeeded)) = pending.work.next() => {
+                    pending.record_finished(service, succeeded);
+                }
                 () = tokio::time::sleep(rest.max(RECONCILE_INTERVAL)), if !idle => {}
             }
         }

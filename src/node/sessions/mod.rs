@@ -1,9 +1,9 @@
 //! Serves keep-alive streams, and batches their lease renewals into Raft log entries.
 //!
 //! ```text
-//! client ══ KeepAlive ══► stream inbox ─┐    half a commit tick                   half a commit tick
-//! client ══ KeepAlive ══► stream inbox ─┼──► RenewalCollector ──► RenewalSink ──► RenewalMerger ──► one entry
-//! client ══ KeepAlive ══► stream inbox ─┘    (checks age, owner)                  (on the Raft leader)
+//! client ══ KeepAlive ══► inbox ─┐    half a commit tick                   half a commit tick
+//! client ══ KeepAlive ══► inbox ─┼──► RenewalCollector ──► RenewalSink ──► RenewalMerger ──► one entry
+//! client ══ KeepAlive ══► inbox ─┘    (checks age, owner)                  (on the Raft leader)
 //!        ◄═══ replies, only once the entry is committed ══════════════════════════┘
 //! ```
 //!

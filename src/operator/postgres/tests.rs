@@ -418,9 +418,10 @@ fn a_trial_counts_only_for_its_own_build() {
         trial::check_result(&set, Some(&pod), (build, &[15]), jiff::Timestamp::UNIX_EPOCH)
     };
     assert_eq!(judge(&build.clone(), 0), None);
-    assert!(
-        matches!(judge(&build.clone(), 1), Some(PlanItem::Stall(_, why)) if why.contains("lacks PostgreSQL 15"))
-    );
+    assert!(matches!(
+        judge(&build.clone(), 1),
+        Some(PlanItem::Stall(_, why)) if why.contains("lacks PostgreSQL 15")
+    ));
     build.pod.image = "other".to_owned();
     assert!(matches!(judge(&build, 0), Some(PlanItem::Wait(_))));
 }

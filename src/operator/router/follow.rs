@@ -243,7 +243,10 @@ impl RouteWatch {
                     let (Some(stamp), Some(routes)) = (message.stamp, message.routes) else { continue };
                     *has_received = true;
                     unacknowledged = Some((stamp.incarnation_id, routes.revision, routes.epoch));
-                    let _ = self.tables.send((self.coordinator_index, Some(RoutingTable { stamp, routes }))).await;
+                    let _ = self
+                        .tables
+                        .send((self.coordinator_index, Some(RoutingTable { stamp, routes })))
+                        .await;
                 }
                 Ok(()) = self.applied.changed() => {}
             }

@@ -4,18 +4,18 @@
 //! All disk access goes through [`vfs::Vfs`], so that a simulated disk can lose, tear and reorder
 //! unsynced writes.
 //!
-//! | module | purpose |
-//! |---|---|
-//! | [`vfs`], [`real_disk`] | the file system trait, and its real implementation |
-//! | `spare_descriptors` | reserved file descriptors, for when the process runs out |
-//! | [`sim_disk`] | an in-memory disk with seeded faults and enumerable crash states |
-//! | [`record`], `frame`, [`segment`], `cursor` | the format: records, write batches, files, and entry order |
-//! | `recover` | reads the log at startup, and tells a torn write from corruption |
-//! | `outcome` | options, results and errors |
-//! | [`wal`] | the log itself, with one write and one fdatasync per batch |
-//! | [`writer`], [`stats`] | group commit and its statistics |
-//! | [`snapshot`], [`identity`] | snapshot files; the coordinator and cluster that own the directory |
-//! | [`quarantine`] | the marker file of a disk that was rolled back |
+//! - [`vfs`], [`real_disk`]: the file system trait, and its real implementation.
+//! - `spare_descriptors`: reserved file descriptors, for when the process runs out.
+//! - [`sim_disk`]: an in-memory disk with seeded faults and enumerable crash states.
+//! - [`record`], `frame`, [`segment`], `cursor`: the format: records, write batches, files, and
+//!   entry order.
+//! - `recover`: reads the log at startup, and tells a torn write from corruption.
+//! - `outcome`: options, results and errors.
+//! - [`wal`]: the log itself, with one write and one fdatasync per batch.
+//! - [`writer`], [`stats`]: group commit and its statistics.
+//! - [`snapshot`], [`identity`]: snapshot files; the coordinator and cluster that own the
+//!   directory.
+//! - [`quarantine`]: the marker file of a disk that was rolled back.
 
 mod cursor;
 mod frame;

@@ -166,7 +166,12 @@ impl DenyList {
 
     /// Returns the entry that denies this CA certificate, if any.
     pub(super) fn denies_authority(&self, facts: &CertificateInfo) -> Option<String> {
-        let is_unique = |it: &DenyListEntry| !matches!(it, DenyListEntry::Serial(digits) if digits.len() < MIN_RANDOM_SERIAL_DIGITS);
+        let is_unique = |it: &DenyListEntry| {
+            !matches!(
+                it,
+                DenyListEntry::Serial(digits) if digits.len() < MIN_RANDOM_SERIAL_DIGITS
+            )
+        };
         self.first_match(entries_for(facts).into_iter().filter(is_unique))
     }
 }

@@ -6,11 +6,10 @@
 //! exist. With the feature, a process reads these control files from the directory given by the
 //! environment variable [`DIR_VARIABLE`]:
 //!
-//! | file | effect |
-//! |---|---|
-//! | [`CLOCK_FILE`] | The clocks run at another rate, or have jumped: see [`FalseClock`]. |
-//! | [`STEP_FILE`] | The process suspends itself (SIGSTOP) once, at the step specified in the file. |
-//! | [`MUTANT_FILE`] | From its start, the process disables the specified safety rule of `regent_core::mutant`. |
+//! - [`CLOCK_FILE`]: The clocks run at another rate, or have jumped: see [`FalseClock`].
+//! - [`STEP_FILE`]: The process suspends itself (SIGSTOP) once, at the step specified in the file.
+//! - [`MUTANT_FILE`]: From its start, the process disables the specified safety rule of
+//!   `regent_core::mutant`.
 //!
 //! libfaketime cannot replace [`CLOCK_FILE`], because it does not intercept raw system calls.
 

@@ -31,7 +31,8 @@ pub(super) struct Acked {
     /// It waited for standbys.
     waited: bool,
     /// People have given up the sets that it was acknowledged under, and nothing covers it since. Below
-    /// [`LOSS_TRACKING_LEVEL`] any next primary may then lack it. From that level on only the approved one may.
+    /// [`LOSS_TRACKING_LEVEL`] any next primary may then lack it. From that level on only the
+    /// approved one may.
     struck: bool,
 }
 

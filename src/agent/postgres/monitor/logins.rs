@@ -287,7 +287,8 @@ pub async fn probe_logins(
         };
         // Probe a new primary soon, but not while its clients are waiting for the promotion.
         tokio::select! {
-            () = watch_while_idle(engine.as_ref(), &ticker, pid, &mut glanced, &poll_now, hurries), if rests => {}
+            () = watch_while_idle(engine.as_ref(), &ticker, pid, &mut glanced, &poll_now, hurries),
+                if rests => {}
             () = tokio::time::sleep_until(next), if !rests => glanced = None,
             Ok(()) = leads.changed() => tokio::time::sleep(interval).await,
         }

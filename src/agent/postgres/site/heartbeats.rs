@@ -76,8 +76,11 @@ impl SiteMember {
                 )
             };
             let blocker = if silent >= BLOCKED_AFTER { session.unblock().await? } else { None };
-            let is_due = !matches!(was, Some(SiteReplicationState::Stalled { heartbeat, .. }) if heartbeat == pulse.heartbeat)
-                || explained.is_none_or(|at: Instant| at.elapsed() >= STALL_REASON_INTERVAL);
+            let is_due = !matches!(
+                was,
+                Some(SiteReplicationState::Stalled { heartbeat, .. }) if heartbeat == pulse.heartbeat
+            ) || explained
+                .is_none_or(|at: Instant| at.elapsed() >= STALL_REASON_INTERVAL);
             let stopped = self.findings.lock().stopped_at;
             let has_failed =
                 silent >= FAILED_AFTER && stopped.is_some_and(|at| at.elapsed() < silent);

@@ -48,7 +48,12 @@ impl SiteMember {
             let error = tokio::select! {
                 biased;
                 _ = duties.wait_for(is_replaced) => continue,
-                Err(error) = self.apply_and_monitor(database, &order, (&mut session, &mut failing), &subscription) => error,
+                Err(error) = self.apply_and_monitor(
+                    database,
+                    &order,
+                    (&mut session, &mut failing),
+                    &subscription,
+                ) => error,
             };
             session = None;
             let is_lasting = failing.get_or_insert_with(Instant::now).elapsed() >= PROBLEM_AFTER;

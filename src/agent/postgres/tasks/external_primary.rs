@@ -80,7 +80,9 @@ async fn probe(
             // unreachable host must not delay the takeover's first probe.
             let probe_result = tokio::select! {
                 probe_result = probe_hosts(engine.as_ref(), &now) => probe_result,
-                Ok(()) = async { changes.wait_for(|it| it.takeover_revision != now.takeover_revision).await.map(drop) } => continue,
+                Ok(()) = async {
+                    changes.wait_for(|it| it.takeover_revision != now.takeover_revision).await.map(drop)
+                } => continue,
             };
             let _ = reports.send(TaskReport::Source(probe_result));
         } else if now.is_settled

@@ -112,8 +112,13 @@ pub async fn request(source: SelectedCoordinator, service: &str, id: u64) -> Cli
         "needs": approval_request::approval_progress_for_request(approval, &terms),
         "old_host": describe_host(&seen, &row.from),
         "protection": describe_remaining_standbys(&seen, &row.from, &approval.candidate),
-        "old_primary": (is_promotion(row) && !waives_no_proof(approval)).then(|| approval_request::describe_commit_time_limit(&terms)),
-        "offers": answer_options(row, approval, approval_request::is_fencing_proof_expected(&seen, &row.from, &terms)),
+        "old_primary": (is_promotion(row) && !waives_no_proof(approval))
+            .then(|| approval_request::describe_commit_time_limit(&terms)),
+        "offers": answer_options(
+            row,
+            approval,
+            approval_request::is_fencing_proof_expected(&seen, &row.from, &terms),
+        ),
         "proof": approval_request::cited_proof(approval),
         "is_plain": waives_no_proof(approval),
         "unanswered": unanswered,

@@ -107,7 +107,9 @@ impl DrillProbe {
                 open.write(number).await.map(|()| open)
             };
             let written = tokio::select! {
-                written = timeout(WRITE_TIMEOUT, write) => written.unwrap_or(Err("no answer came".to_owned())),
+                written = timeout(WRITE_TIMEOUT, write) => {
+                    written.unwrap_or(Err("no answer came".to_owned()))
+                }
                 _ = route.changed() => Err("the write route has changed".to_owned()),
             };
             session = None;

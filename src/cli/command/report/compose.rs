@@ -197,7 +197,10 @@ fn json_data(
     let if_read =
         |source: &str, value: Value| (!sources.read_errors.contains_key(source)).then_some(value);
     let records = Value::from_iter(trail.records.iter().map(json::audit));
-    let proofs = json!({ "out": wording::describe_fencing_proof(row), "complete": wording::describe_completeness_proof(row) });
+    let proofs = json!({
+        "out": wording::describe_fencing_proof(row),
+        "complete": wording::describe_completeness_proof(row),
+    });
     json!({
         "version": 1,
         "drafted_at_ms": sources.generated_at_ms,

@@ -453,7 +453,8 @@ proptest! {
             return Ok(());
         }
         // A body that was signed by a liar: the checksum holds, the content does not.
-        let mut body = super::super::snapshot::verify_frame(&bench.state.encode_snapshot()).unwrap().1.to_vec();
+        let mut body =
+            super::super::snapshot::verify_frame(&bench.state.encode_snapshot()).unwrap().1.to_vec();
         for (at, mask) in &flips {
             let at = at.index(body.len());
             body[at] ^= mask;

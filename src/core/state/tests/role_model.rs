@@ -478,7 +478,8 @@ proptest! {
         let (mut highest, mut ledger) = (BTreeMap::new(), Ledger::default());
         for step in &steps {
             let (by, command) = command_of(&bench.state, step);
-            let entry = CommandEntry::at_level(bench.state.feature_level(), WallMs(7), by, None, &command).encode();
+            let entry =
+                CommandEntry::at_level(bench.state.feature_level(), WallMs(7), by, None, &command).encode();
             let before = bench.state.clone();
             let applied = bench.raw(&entry);
             let poisoned = matches!(

@@ -350,7 +350,8 @@ impl Postgres {
                current_setting('archive_command') LIKE '%{}' AS is_ours,
                CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
                  THEN last_failed_wal END AS failed,
-               CASE WHEN coalesce(last_archived_time, '-infinity') < now() - '{ARCHIVER_STUCK_AFTER}'::interval
+               CASE WHEN coalesce(last_archived_time, '-infinity') < now() - \
+                 '{ARCHIVER_STUCK_AFTER}'::interval
                  THEN (SELECT min(split_part(name, '.', 1)) FROM pg_ls_archive_statusdir()
                    WHERE name LIKE '%.ready' AND modification < now() - '{ARCHIVER_STUCK_AFTER}'::interval)
                END AS waiting FROM pg_stat_archiver",

@@ -37,7 +37,8 @@ impl Postgres {
             "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser,
                ARRAY(SELECT rolname::text FROM pg_db_role_setting
                  JOIN pg_roles r ON r.oid = setrole JOIN pg_database d ON d.oid = setdatabase
-                 WHERE rolname IN ('{AGENT_ROLE}', '{REPLICATION_ROLE}', '{REWIND_ROLE}') AND datname = 'postgres'
+                 WHERE rolname IN ('{AGENT_ROLE}', '{REPLICATION_ROLE}', '{REWIND_ROLE}') \
+                   AND datname = 'postgres'
                    AND 'session_preload_libraries={LEGACY_ROLE_PRELOAD_LIBRARY}' = ANY (setconfig)) AS roles"
         );
         let row = self.catalog_session(by).await?.row("read the roles' settings", &sql, by).await?;
@@ -56,7 +57,8 @@ impl Postgres {
         let mut sql = "BEGIN; SET LOCAL synchronous_commit = local;".to_owned();
         for role in &roles {
             sql += &format!(
-                "ALTER ROLE {role} IN DATABASE postgres SET session_preload_libraries = '{ROLE_PRELOAD_LIBRARY}';"
+                "ALTER ROLE {role} IN DATABASE postgres \
+                 SET session_preload_libraries = '{ROLE_PRELOAD_LIBRARY}';"
             );
         }
         let link = self.log_in_as(get(&row, "superuser")?, postmaster, by).await?;

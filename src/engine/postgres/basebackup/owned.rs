@@ -35,7 +35,8 @@ const RECORD_FILE: &str = "beside";
 const HEADER: &str = "# The directories that Regent has made beside the data directory.";
 /// The entries that PostgreSQL keeps in a data directory, in addition to
 /// [`host_files::DATABASE_FILES`].
-const POSTGRES_ENTRIES: &str = "autoprewarm.blocks base global log pg_commit_ts pg_dynshmem pg_hba.conf pg_ident.conf \
+const POSTGRES_ENTRIES: &str = "autoprewarm.blocks base global log pg_commit_ts pg_dynshmem \
+    pg_hba.conf pg_ident.conf \
     pg_log pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp \
     pg_subtrans pg_tblspc pg_twophase pg_upgrade_output.d pg_wal pg_xact postgresql.auto.conf \
     postgresql.auto.conf.tmp postgresql.conf";

@@ -52,7 +52,8 @@ const ROLE_LIBRARIES_SQL: &str =
     LEFT JOIN pg_database d ON d.oid = s.setdatabase, unnest(setconfig) it
   WHERE it ~ '^(session|local)_preload_libraries=' AND r.rolcanlogin IS NOT FALSE
     AND d.datallowconn IS NOT FALSE GROUP BY 1, 2";
-const HOST_DIFFERENCES_SQL: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, collversion FROM pg_collation
+const HOST_DIFFERENCES_SQL: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, collversion \
+    FROM pg_collation
     WHERE collversion IS NOT NULL
       AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))
   SELECT format('this host lacks the extension %s', extname) AS what FROM pg_extension

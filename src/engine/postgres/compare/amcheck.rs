@@ -64,7 +64,8 @@ impl Comparison<'_> {
                 }
                 _ => format!(
                     "amcheck: run CREATE EXTENSION amcheck; \
-                     GRANT EXECUTE ON FUNCTION bt_index_check(regclass, boolean), verify_heapam TO {REWIND_ROLE}"
+                     GRANT EXECUTE ON FUNCTION bt_index_check(regclass, boolean), verify_heapam \
+                       TO {REWIND_ROLE}"
                 ),
             };
             self.record_omission(at, self.qualified_name(""), why);

@@ -45,7 +45,8 @@ fn list_indexes_sql(after: u32) -> String {
                  ORDER BY n) AS order
            FROM generate_series(0, indnkeyatts - 1) n JOIN pg_opclass o ON o.oid = indclass[n]
            JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[n])) k
-         WHERE c.relkind = 'i' AND c.relpersistence = 'p' AND t.relispopulated AND indisvalid AND {APPLICATION_SCHEMAS_SQL}
+         WHERE c.relkind = 'i' AND c.relpersistence = 'p' AND t.relispopulated AND indisvalid \
+           AND {APPLICATION_SCHEMAS_SQL}
            AND indexprs IS NULL AND indpred IS NULL AND c.oid > {after}
            AND (amname IN ('btree', 'gist', 'spgist') OR amname = 'hash' AND is_usual AND NOT indcheckxmin)
          ORDER BY c.oid LIMIT {BATCH_SIZE}"

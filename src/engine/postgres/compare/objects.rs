@@ -28,7 +28,8 @@ const NOT_IMPLICIT: &str = "NOT EXISTS (SELECT FROM pg_depend
   WHERE (classid, objid, deptype) = (x.tableoid, x.oid, 'i'))";
 /// SQL for the catalog row `x` without its OID columns, plus the names of the objects that it
 /// depends on. A collation's version is omitted because it depends on the host.
-const ROW_FIELDS_SQL: &str = "concat(to_jsonb(x) - 'collversion' - ARRAY(SELECT attname::text FROM pg_attribute
+const ROW_FIELDS_SQL: &str = "concat(to_jsonb(x) - 'collversion' - ARRAY(SELECT attname::text \
+    FROM pg_attribute
       WHERE attrelid = x.tableoid AND atttypid::regtype::text ~ '^(oid|int2vector|pg_node_tree|aclitem)'),
     ARRAY(SELECT pg_describe_object(refclassid, refobjid, refobjsubid) COLLATE \"C\" FROM pg_depend
       WHERE (classid, objid) = (x.tableoid, x.oid) ORDER BY 1))";
@@ -42,7 +43,8 @@ const ROUTINE_DEFINITION_SQL: &str = r"CASE WHEN prokind <> 'a' THEN (SELECT
       FROM pg_aggregate a WHERE aggfnoid = x.oid) END";
 /// SQL for the definition of the type `x`: a domain's default, a base type's functions, or a
 /// range's subtype.
-const TYPE_DEFINITION_SQL: &str = "concat(typtype, pg_get_expr(typdefaultbin, 0, true), typcollation::regcollation, typinput,
+const TYPE_DEFINITION_SQL: &str = "concat(typtype, pg_get_expr(typdefaultbin, 0, true), \
+    typcollation::regcollation, typinput,
     typoutput, (SELECT (rngsubtype::regtype, rngcollation::regcollation, opcname, rngcanonical, rngsubdiff)
       FROM pg_range JOIN pg_opclass o ON o.oid = rngsubopc WHERE rngtypid = x.oid))";
 /// SQL for the dictionaries of the text search configuration `x`.
@@ -225,7 +227,10 @@ impl CatalogQueries<'_> {
                 "pg_event_trigger x",
                 "evtowner",
                 "NULL",
-                ("concat_ws(' ', evtevent, evtfoid::regproc, 'enabled', evtenabled)", &sorted_array_sql("evttags")),
+                (
+                    "concat_ws(' ', evtevent, evtfoid::regproc, 'enabled', evtenabled)",
+                    &sorted_array_sql("evttags"),
+                ),
                 "evtname !~ '^regent_'",
             ),
             one("pg_publication x", "0", "NULL", ("NULL", &whole("NULL")), "pubname !~ '^regent_'"),

@@ -33,7 +33,8 @@ impl ComparedSequence {
         let sql = format!(
             "SELECT c.oid, format('%I.%I', nspname, relname) AS name, seqincrement AS step FROM pg_sequence
              JOIN pg_class c ON c.oid = seqrelid JOIN pg_namespace n ON n.oid = relnamespace
-             WHERE relpersistence = 'p' AND nspname <> 'regent' AND c.oid > {after} ORDER BY 1 LIMIT {BATCH_SIZE}"
+             WHERE relpersistence = 'p' AND nspname <> 'regent' AND c.oid > {after} \
+               ORDER BY 1 LIMIT {BATCH_SIZE}"
         );
         let one = |row| {
             Ok(Self { oid: get(row, "oid")?, name: get(row, "name")?, step: get(row, "step")? })

@@ -213,7 +213,10 @@ pub(crate) async fn pending_restart_settings(
             .await?
             .unwrap_or_default();
         let lowers = standby_minimums::has_standby_minimum(&name)
-            && matches!((current_value.parse::<u64>(), value_after_restart.parse::<u64>()), (Ok(current_value), Ok(value_after_restart)) if value_after_restart < current_value);
+            && matches!(
+                (current_value.parse::<u64>(), value_after_restart.parse::<u64>()),
+                (Ok(current_value), Ok(value_after_restart)) if value_after_restart < current_value
+            );
         all.push(PendingRestartSetting {
             name,
             current_value,

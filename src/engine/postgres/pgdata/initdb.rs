@@ -41,7 +41,8 @@ const RESET_SETTINGS_SQL: &str = "SET search_path = pg_catalog;\nSET default_tra
 /// Advances the OID counter to 16384. Single-user mode would otherwise assign OIDs from
 /// PostgreSQL's own range, and `pg_upgrade` preserves them, so they would collide with the new
 /// version's.
-const SKIP_SYSTEM_OIDS_SQL: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_class_oid_index') < 16384 \
+const SKIP_SYSTEM_OIDS_SQL: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', \
+    'pg_class_oid_index') < 16384 \
      LOOP END LOOP; END $$;\n";
 /// Superuser-only settings that are fixed on Regent's roles, because their sessions cannot set
 /// them. Other values could block a login, hide session activity or translate log messages.
@@ -63,7 +64,8 @@ pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
         let password = scram::verifier(secret);
         let mut sql = make
             + &format!(
-                "ALTER ROLE {role} LOGIN {with} {DENIED_ATTRIBUTES} CONNECTION LIMIT -1 VALID UNTIL 'infinity' \
+                "ALTER ROLE {role} LOGIN {with} {DENIED_ATTRIBUTES} \
+                 CONNECTION LIMIT -1 VALID UNTIL 'infinity' \
                  PASSWORD '{password}';\n"
             );
         // From version 17 on, an event trigger can reject a login.

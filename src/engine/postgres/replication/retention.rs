@@ -12,7 +12,8 @@ use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::pgdata::durable;
 
-const RETAINED_WAL_SQL: &str = "SELECT r.*, slot_name::text AS name, slot_type = 'physical' AS is_physical, active,
+const RETAINED_WAL_SQL: &str = "SELECT r.*, slot_name::text AS name, \
+    slot_type = 'physical' AS is_physical, active,
     greatest(r.wal_end - restart_lsn, 0)::int8 AS bytes
   FROM (SELECT pg_is_in_recovery() AS in_recovery,
       CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())

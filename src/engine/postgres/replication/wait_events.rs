@@ -9,7 +9,8 @@ use crate::postgres::connection::link::{SqlSession, get};
 
 /// Selects the canary session's wait event and the holders of any lock that it waits for. A
 /// prepared transaction has no process, so its pid is reported as 0.
-const WAIT_EVENT_SQL: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, coalesce(a.wait_event, '') AS event,
+const WAIT_EVENT_SQL: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, \
+    coalesce(a.wait_event, '') AS event,
   CASE WHEN a.wait_event_type = 'Lock' THEN concat_ws(', ',
     (SELECT string_agg(format('process %s (%s, %s)', b.pid, coalesce(b.usename::text, b.backend_type),
          coalesce(nullif(b.application_name, ''), 'without a name')), ', ')

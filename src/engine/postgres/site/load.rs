@@ -282,7 +282,8 @@ impl<'l> TableLoader<'l> {
         }
         let rest = format!(
             "DELETE FROM {name} old_ USING {INCOMING_TABLE} new_ WHERE {pairs} AND NOT {same_row};
-             INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {INCOMING_TABLE} new_
+             INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} \
+               FROM {INCOMING_TABLE} new_
                WHERE NOT EXISTS (SELECT FROM {name} old_ WHERE {pairs});
              DROP TABLE {INCOMING_TABLE}"
         );

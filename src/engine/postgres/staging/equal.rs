@@ -1,9 +1,9 @@
 //! Verifies that an upgraded copy equals the old database.
 //!
-//! | method | before the write pause | during the write pause |
-//! |---|---|---|
-//! | logical | rows and catalogs of both servers | catalogs, sequences, `template1`, and rows that kept changing |
-//! | physical | a trial copy with its rows, before and after `pg_upgrade` | catalogs and sequences |
+//! - The logical method compares rows and catalogs of both servers before the write pause. During
+//!   the pause, it compares catalogs, sequences, `template1`, and rows that kept changing.
+//! - The physical method compares a trial copy with its rows, before and after `pg_upgrade` before
+//!   the write pause. During the pause, it compares catalogs and sequences.
 //!
 //! Different versions print expressions differently. So a logical upgrade also verifies that the
 //! primary's catalogs, including all expressions and function bodies, are unchanged since the copy

@@ -245,7 +245,8 @@ impl UpgradeReplication {
             )
         });
         let sql = format!(
-            "{SHARED_CATALOGS_HASH_SQL}; SELECT 'the copy is so far behind that the primary has removed its WAL'
+            "{SHARED_CATALOGS_HASH_SQL}; SELECT 'the copy is so far behind that the primary has \
+             removed its WAL'
                FROM pg_replication_slots WHERE slot_name LIKE 'regent\\_upgrade\\_%'
                AND wal_status IS DISTINCT FROM 'lost' HAVING count(*) < {}",
             self.databases.len()
@@ -302,7 +303,9 @@ impl UpgradeReplication {
                 }
             };
             tokio::select! {
-                done = async { tokio::try_join!(self.sync_with_markers(&psql), self.advance_xid_counter(&psql)) } => drop(done?),
+                done = async {
+                    tokio::try_join!(self.sync_with_markers(&psql), self.advance_xid_counter(&psql))
+                } => drop(done?),
                 error = monitor => return Err(error),
             }
             // Allow extra time per database, because each needs two `psql` processes regardless of

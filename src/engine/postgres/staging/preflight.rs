@@ -135,7 +135,8 @@ fn object_obstacles_sql(old: u32, new: u32) -> String {
                      WHERE oid >= 16384
                    UNION SELECT 'aggregate ' || aggfnoid::regprocedure, unnest(ARRAY[aggtransfn, aggfinalfn]),
                      aggtranstype FROM pg_aggregate WHERE aggfnoid::oid >= 16384) it (name, code, type)
-                 WHERE code::oid IN ({CHANGED_ARRAY_FUNCTIONS_SQL}) AND type::regtype::text IN ('anyarray', 'anyelement')"
+                 WHERE code::oid IN ({CHANGED_ARRAY_FUNCTIONS_SQL}) \
+                   AND type::regtype::text IN ('anyarray', 'anyelement')"
             ),
         ]);
     }

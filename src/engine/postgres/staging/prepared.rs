@@ -75,7 +75,8 @@ impl Staging {
         progress("waiting for the standbys to prepare their copies".to_owned());
         let end = server.psql.run("postgres", "SELECT pg_last_wal_receive_lsn()").await?;
         let have_all = format!(
-            "pg_last_wal_replay_lsn() >= '{end}' AND NOT EXISTS (SELECT {STAGED_STREAMS_SQL} AND replay_lsn < '{end}')"
+            "pg_last_wal_replay_lsn() >= '{end}' AND NOT EXISTS (SELECT {STAGED_STREAMS_SQL} \
+             AND replay_lsn < '{end}')"
         );
         server.wait_until(&have_all, progress).await?;
         let sql = format!("CHECKPOINT; SELECT count(*) {STAGED_STREAMS_SQL}");

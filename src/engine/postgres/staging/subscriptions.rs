@@ -35,7 +35,8 @@ async fn has_subscriptions(server: &Psql) -> Result<bool, StageError> {
 /// preserve that progress.
 async fn ensure_tables_synced(server: &Psql) -> Result<(), StageError> {
     let sql = format!(
-        "SELECT format('subscription %I still copies %s', subname, srrelid::regclass) {FROM_LOCAL_SUBSCRIPTIONS}
+        "SELECT format('subscription %I still copies %s', subname, \
+         srrelid::regclass) {FROM_LOCAL_SUBSCRIPTIONS}
            JOIN pg_subscription_rel ON srsubid = s.oid WHERE srsubstate <> 'r' LIMIT 5"
     );
     let sentence = |(database, it)| {
