@@ -45,8 +45,8 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
 pub(crate) fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> {
     let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {why}"));
     match bytes.split_first() {
-        Some((&FORMAT_VERSION, body)) => postcard::from_bytes(body).map_err(|error| \
-          bad(regent_core::PostcardError::from(error).to_string())),
+        Some((&FORMAT_VERSION, body)) => postcard::from_bytes(body)
+            .map_err(|error| bad(regent_core::PostcardError::from(error).to_string())),
         Some((format, _)) => Err(bad(format!(
             "it has format {format}, but this release reads format {FORMAT_VERSION}"
         ))),
