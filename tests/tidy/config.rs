@@ -8,6 +8,7 @@ use std::fs;
 const FILES: &[(&str, &str, usize)] = &[
     ("src/node/config/", "The coordinator's file", 40),
     ("src/agent/config.rs", "The agent's file", 25),
+    ("src/agent/config/http.rs", "The agent's file", 7),
     ("src/cli/declare/", "The service's declaration", 25),
     ("src/cli-base/config.rs", "The client's file", 5),
 ];

@@ -2,18 +2,21 @@
 //! subcommands. When the agent exits, the database server keeps running under its fencer (the
 //! watchdog process).
 
+mod adoption;
+
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use regent_agent::{
-    AdoptOptions, Adoption, AgentConfig, AgentConfigError, AgentFile, AgentSupervisor, Ask,
-    BootstrapOutcome, InitOptions, NonPostgresConfig, StartError,
+    AgentConfig, AgentConfigError, AgentFile, AgentSupervisor, BootstrapOutcome, InitOptions,
+    NonPostgresConfig, StartError,
 };
 use regent_node::telemetry::{self, TelemetryConfig};
 use regent_rpc::hook;
 use regent_rpc::tls::{Tls, TlsFiles};
 use serde_json::json;
 
+use self::adoption::{adopt, release};
 use crate::context::{CommandContext, ShutdownSignals};
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
@@ -479,135 +482,4 @@ async fn init(context: &CommandContext, args: InitArgs) -> CliResult {
     };
     context.out.print(|| json!({ "data_dir": dir, "to_correct": wrong }), text);
     Ok(())
-}
-
-async fn adopt(context: &CommandContext, args: AdoptArgs) -> CliResult {
-    let config = read_config(&args.config)?;
-    let options = AdoptOptions {
-        choices: Ask {
-            superuser: args.superuser,
-            config_file: args.config_file,
-            replace_access: args.replace_access,
-        },
-        apply: args.yes,
-        prepare: args.prepare,
-        interrupt: args.interrupt,
-        stop_timeout: args.stop_within,
-    };
-    let failed = |error| {
-        CliError::refused(
-            "the adoption failed; the replaced files are saved in state_dir. Run the same \
-             command again to continue from where it stopped",
-        )
-        .caused_by(error)
-    };
-    let adoption =
-        regent_agent::adopt(&config, load_tls(&config)?, &options).await.map_err(failed)?;
-    let inspection = &adoption.inventory;
-    let value = json!({
-        "data_dir": config.postgres.data_dir,
-        "system_identifier": inspection.system_identifier,
-        "version": inspection.version,
-        "pid": inspection.running.as_ref().map(|running| running.pid),
-        "standby": inspection.is_standby,
-        "obstacles": inspection.obstacles,
-        "replaced": inspection.replaced,
-        "notes": inspection.notes,
-        "adopted": adoption.done,
-        "prepared": adoption.prepared,
-        "stopped_ms": adoption.stopped_for.map(|time| time.as_millis()),
-    });
-    let text = adoption_text(&config, &adoption, &args.config);
-    context.out.print(|| value, || text);
-    if inspection.obstacles.is_empty() {
-        return Ok(());
-    }
-    Err(CliError::refused(
-        "cannot adopt this server, so nothing was changed; fix the obstacles listed above",
-    ))
-}
-
-/// Describes for the operator what the adoption found and did.
-fn adoption_text(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
-    let inspection = &adoption.inventory;
-    let role = if inspection.is_standby { "standby" } else { "primary" };
-    let how = match &inspection.running {
-        Some(running) => format!("is running (PID {})", running.pid),
-        None => "is stopped".to_owned(),
-    };
-    let mut text = format!(
-        "{}: PostgreSQL {}, system identifier {}, a {role} that {how}\n",
-        config.postgres.data_dir.display(),
-        inspection.version,
-        inspection.system_identifier
-    );
-    for (title, lines) in [
-        ("obstacle", &inspection.obstacles),
-        ("replaced", &inspection.replaced),
-        ("note", &inspection.notes),
-    ] {
-        for line in lines {
-            text += &format!("{title}: {line}\n");
-        }
-    }
-    let start = format!("`regent agent --config {}`", file.display());
-    text += &match (adoption.done, adoption.stopped_for) {
-        (true, Some(time)) => {
-            format!(
-                "adopted; PostgreSQL has been stopped for {} ms, so run {start} now",
-                time.as_millis()
-            )
-        }
-        (true, None) => format!("adopted, and closed to clients; start it with {start}"),
-        (false, _) if adoption.prepared => {
-            let passfile = config.postgres.passfile.display().to_string();
-            format!(
-                "prepared; the primary keeps running. Copy {passfile} to the standbys' hosts, \
-                 then adopt the standbys"
-            )
-        }
-        (false, _) => "nothing was changed; add --yes to adopt the server".to_owned(),
-    };
-    text
-}
-
-async fn release(context: &CommandContext, args: ReleaseArgs) -> CliResult {
-    let config = read_config(&args.config)?;
-    let tls = load_tls(&config)?;
-    let program = std::env::current_exe()
-        .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
-    let failed =
-        |error| CliError::refused("the release failed, and may be partly done").caused_by(error);
-    let release = regent_agent::release(&config, tls, program, args.yes, args.stop_within);
-    let release = release.await.map_err(failed)?;
-    let (dir, service) = (config.postgres.data_dir.display().to_string(), &config.service);
-    let value = json!({
-        "data_dir": dir,
-        "obstacles": release.obstacles,
-        "standby": release.is_standby,
-        "stopped": release.stopped,
-        "released": release.done,
-    });
-    let role = if release.is_standby { "standby" } else { "primary" };
-    let text = || match (release.done, release.stopped) {
-        _ if !release.obstacles.is_empty() => {
-            let lines = release.obstacles.iter().map(|line| format!("obstacle: {line}"));
-            lines.collect::<Vec<_>>().join("\n")
-        }
-        (true, _) => format!(
-            "{dir} is an ordinary {role} now; Regent no longer manages it, so start it yourself"
-        ),
-        (false, true) => format!(
-            "{dir} ({role}) is stopped and closed to clients; delete the service {service}, \
-             then run this command again with --yes to allow client logins"
-        ),
-        (false, false) => format!("{dir} ({role}) would be stopped; add --yes to stop it"),
-    };
-    context.out.print(|| value, text);
-    if release.obstacles.is_empty() {
-        return Ok(());
-    }
-    Err(CliError::refused(
-        "cannot release this instance, so nothing was changed; fix the obstacles listed above",
-    ))
 }

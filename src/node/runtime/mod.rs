@@ -5,3 +5,4 @@ pub mod background_tasks;
 pub(crate) mod ready;
 pub mod run;
 pub mod server;
+mod task_list;

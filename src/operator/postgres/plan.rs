@@ -4,20 +4,22 @@
 //! stopped only while the remaining instances are healthy. A primary is stopped only after a
 //! switchover, unless it is the only instance.
 
+mod availability;
 mod source;
 mod upgrade;
 
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::{ReplicationMode, SyncScope, TooFewSync};
+use regent_core::spec::{ReplicationMode, SyncScope};
 use regent_core::timing::Timing;
 use regent_rpc::convert::string_enums::InstanceState::{Quarantined, Runs, Silent};
 use regent_rpc::convert::string_enums::ServerRunState;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
+pub use self::availability::{min_available_standbys, must_run, needed_standbys};
 pub use self::source::is_source_removed_early;
 use super::declaration;
 use super::facts::{ObservedInstance, ReportedServiceState, describe_cutover, describe_problem};
-use super::record::{InstanceBuild, InstanceRecord, RetireReason, ServiceRecord};
+use super::record::{InstanceBuild, RetireReason, ServiceRecord};
 use super::resource::Spec;
 
 /// The first of four reasons for which the operator pauses automatic failover. The operator itself
@@ -590,38 +592,4 @@ impl PlanInput<'_> {
                 .or_else(|| is_failing.then(|| PlanItem::Stall("InstanceFails", it.describe())))
         })
     }
-}
-
-/// True if the member's pod must run. An instance retired by a scale-down runs again if the primary
-/// fails while the instance may still be a synchronous standby, because it may have the last
-/// commits.
-pub fn must_run(member: &InstanceRecord, nodes: &ReportedServiceState) -> bool {
-    let role = &nodes.role;
-    let has_primary = nodes
-        .health
-        .instances
-        .iter()
-        .any(|it| it.name == role.holder && it.state() == Some(Runs(ServerRunState::Primary)));
-    let counts = !role.covered || role.set.iter().any(|it| it.members.contains(&member.name));
-    let is_needed = role.holder == member.name || !has_primary && counts;
-    member.retired.is_none_or(|cause| cause == RetireReason::Surplus && is_needed)
-}
-
-/// Returns the number of standbys that evictions must leave running. That is all replicating
-/// standbys while the coordinators consider it unsafe to stop one of them.
-pub fn min_available_standbys(nodes: &ReportedServiceState) -> usize {
-    let standbys = || nodes.health.instances.iter().filter(|it| it.replicates);
-    let is_refused = standbys().any(|it| nodes.stop_blocker(&it.name).is_some());
-    needed_standbys(nodes).max(if is_refused { standbys().count() } else { 0 })
-}
-
-/// Returns the number of running standbys that the policy requires. The PodDisruptionBudget
-/// enforces this minimum even while the operator is down.
-pub fn needed_standbys(nodes: &ReportedServiceState) -> usize {
-    let Some(spec) = nodes.spec() else { return 1 };
-    let policy = &spec.policy;
-    let least =
-        if policy.on_too_few_sync == TooFewSync::Block { policy.min_sync_standbys } else { 0 };
-    let all_but_one = spec.instances.len().saturating_sub(2);
-    (policy.sync_standbys.max(1) as usize).min(all_but_one).max(least as usize)
 }

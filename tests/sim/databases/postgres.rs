@@ -3,37 +3,17 @@
 //! releases it, based on the `synchronous_standby_names` value that this particular walsender has
 //! read.
 
+mod standby_names;
+
 use regent_core::mutant::{Mutant, leaves_out};
 
+pub use self::standby_names::Names;
 use super::check::RESTARTED;
 use super::cutovers::Origin;
 use super::net::End;
 use super::wal::{Kind, Record, Wal};
 use super::world::{Place, World};
 use crate::agents::machine::{MS, SECOND, Time};
-
-/// `synchronous_standby_names`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Names {
-    /// A list that matches no standby.
-    #[default]
-    Blocked,
-    /// `ANY k` of these, a bit for each instance.
-    Any { k: u32, members: u32 },
-    /// Empty: nothing waits.
-    Unprotected,
-}
-
-impl Names {
-    /// As a session shows them.
-    pub fn text(self) -> String {
-        format!("{self:?}")
-    }
-
-    fn holds(self, i: usize) -> bool {
-        matches!(self, Self::Any { members, .. } if members >> i & 1 == 1)
-    }
-}
 
 /// The name of a stream from a relay. No instance has it.
 pub const RELAYED: usize = 7;

@@ -4,6 +4,7 @@
 pub(super) mod alter_system;
 pub(super) mod bypass;
 pub(super) mod conf_files;
+mod connection_string;
 pub(super) mod declared;
 pub(super) mod declared_file;
 pub(super) mod foreign;
