@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use parking_lot::Mutex;
 use regent_core::agent::PrimaryValidity;
 use regent_core::agent::machine::{self, AgentMachine};
-use regent_core::id::InstanceName;
+use regent_core::id::{InstanceName, PartitionName};
 use regent_core::time::ClockReading;
 use regent_files::{AtomicWrite, Flush};
 use regent_names::BlockingPool;
@@ -18,8 +18,17 @@ use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 
 use crate::guard::FencerHandle;
-use crate::postgres::site::ServedPartitions;
 use crate::roster::Roster;
+
+/// The partitions that the health check endpoint may report as writable or readable on this
+/// instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServedPartitions {
+    /// The partitions whose write gates are open here.
+    pub writes: Vec<PartitionName>,
+    /// The partitions of which this site has a current copy.
+    pub reads: Vec<PartitionName>,
+}
 
 /// The status that the agent publishes about its instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -80,7 +89,7 @@ pub struct PublishedStatus {
     #[serde(skip)]
     pub end: u64,
     /// True if the agent's session is unexpired, so that it would know of another primary. Only
-    /// [`Page::status_at`] sets this field.
+    /// [`StatusPage::status_at`] sets this field.
     #[serde(skip)]
     pub is_current: bool,
 }

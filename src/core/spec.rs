@@ -3,7 +3,7 @@
 //! A declaration is validated before the command is proposed, so that the operator sees every
 //! problem at once, and again in `apply`, so that nothing can bypass validation. The rules are in
 //! `spec/validate.rs` and `spec/survival.rs`, and the strings for each choice are in
-//! `spec/words.rs`.
+//! `spec/choices.rs`.
 
 mod approvals;
 mod choices;

@@ -42,7 +42,7 @@
 //!   finds no process and `waitpid` finds no child ([`receipt::TerminationProof`]). In a container, the
 //!   supervisor makes that `kill` call.
 //! - Inherited fencer lock (F7): in a container, the release of an inherited lock proves that the
-//!   previous fencer has ended (`container::succession`).
+//!   previous fencer has ended (`container::predecessor`).
 //!
 //! On a host, only the PID namespace is new. The IPC, mount, network and user namespaces are
 //! shared, so that a second server on the same data directory still detects the shared memory of

@@ -17,7 +17,7 @@ use crate::api::RaftMember;
 use crate::machine::{SnapshotData, StateMachine};
 use crate::runtime::RaftRuntime;
 
-/// An encoded `regent_core::command::RaftLogEntry`, which Raft treats as opaque bytes.
+/// An encoded `regent_core::command::CommandEntry`, which Raft treats as opaque bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryBytes(pub Bytes);
 

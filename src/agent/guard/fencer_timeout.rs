@@ -1,5 +1,5 @@
 //! Tracks the requests that are waiting for the fencer. They determine how long the agent waits for
-//! an unresponsive fencer ([`regent_core::agent::patience`]).
+//! an unresponsive fencer ([`regent_core::agent::fencer_timeout`]).
 
 use std::sync::Arc;
 

@@ -90,8 +90,8 @@ pub async fn run(context: &CommandContext, args: BackupArgs) -> CliResult {
     // Write to a temporary file next to the target, so that a partial file is never mistaken for a
     // backup.
     let unfinished = crate::private_file::unfinished_path(path);
-    // `Draft` is not used here because it may write in place or skip a sync, which a backup must
-    // not do. `file` holds the lock.
+    // `StagedFile` is not used here because it may write in place or skip a sync, which a backup
+    // must not do. `file` holds the lock.
     let file = crate::private_file::create_locked(&unfinished)
         .or_usage(|| cannot_write_message(&unfinished))?;
     let target = UnfinishedBackup { file, path: &unfinished, keys: &args.encrypt_to };

@@ -313,7 +313,8 @@ impl LeaderFacts {
         self.services_by_change.insert(self.change_count, name.unwrap_or_else(|| service.clone()));
     }
 
-    /// Returns the services with a significant change since [`Self::news`] returned `count`.
+    /// Returns the services with a significant change since [`Self::change_count`] returned
+    /// `count`.
     pub(super) fn services_changed_since(&self, count: u64) -> impl Iterator<Item = &ServiceName> {
         self.services_by_change.range(count.saturating_add(1)..).map(|(_, name)| name)
     }

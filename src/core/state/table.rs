@@ -119,7 +119,8 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for RowTable<K, V> {
 }
 
 /// Declares the tables of the replicated state. Each line gives a table's number, the name of its
-/// getter on `State` and `Tables`, the name of its setter on `Transaction`, and its key and row types.
+/// getter on `ReplicatedState` and `Tables`, the name of its setter on `Transaction`, and its key
+/// and row types.
 macro_rules! tables {
     ($($(#[$doc:meta])* $number:literal $name:ident, $write:ident: $key:ty => $row:ty;)*) => {
         /// All tables of the replicated state. Handlers get read-only access, and write through a

@@ -279,14 +279,14 @@ impl Postgres {
         self.init_with_users(secrets, &initdb::InitialUsers::default()).await
     }
 
-    /// See [`crate::Settings::review`].
+    /// See [`crate::ServerSettings::review`].
     pub async fn review(&self, anew: bool) -> Result<ConfigReview, DiskError> {
         let mut review = review::review(self, anew).await?;
         review.faults.extend(self.refusals.faults());
         Ok(review)
     }
 
-    /// See [`crate::Settings::judge_settings`].
+    /// See [`crate::ServerSettings::judge_settings`].
     pub async fn judge_settings(
         &self,
         desired: &DeclaredSettings,
@@ -299,7 +299,7 @@ impl Postgres {
             .await
     }
 
-    /// See [`crate::Settings::declare`].
+    /// See [`crate::ServerSettings::declare`].
     pub async fn declare(
         &self,
         desired: DeclaredSettings,
@@ -308,7 +308,7 @@ impl Postgres {
         declared::apply(self, desired, postmaster).await
     }
 
-    /// See [`crate::Settings::pending`].
+    /// See [`crate::ServerSettings::pending`].
     pub async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError> {
         let by = deadline_after(within);
         let link = self.monitor(by).await?;
@@ -322,7 +322,7 @@ impl Postgres {
         replay::state(self, &link, by).await
     }
 
-    /// See [`crate::Settings::turn_to_restart`].
+    /// See [`crate::ServerSettings::turn_to_restart`].
     pub fn turn_to_restart<'a>(
         &'a self,
         source: &'a SourceServer,
@@ -434,7 +434,7 @@ impl Postgres {
         synchronous_commit::find_lowered_sessions(self, postmaster, deadline_after(within)).await
     }
 
-    /// See [`crate::Settings::shut_out`].
+    /// See [`crate::ServerSettings::shut_out`].
     pub async fn shut_out(
         &self,
         refused: &[SyncCommitOverride],

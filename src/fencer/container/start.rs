@@ -96,7 +96,8 @@ pub(crate) fn await_lock(dir: &Path, signals: &SignalFd) -> io::Result<File> {
 /// Starts the supervisor process. Returns the socket connected to it and, if the supervisor cannot
 /// trace this process, the reason.
 ///
-/// Call this before `harden` marks this process as not dumpable, because that prevents tracing.
+/// Call this before `harden_process` marks this process as not dumpable, because that prevents
+/// tracing.
 pub(crate) fn spawn_supervisor(
     options: &FencerOptions,
     fencer: Nonce,

@@ -1,4 +1,4 @@
-//! The supervisor process inside a container (the `trace_init_process` stage). It lets the kernel
+//! The supervisor process inside a container (the `trace` stage). It lets the kernel
 //! enforce the fencer deadline rule (F1), and it performs the kills for the verified process
 //! termination rule (F6).
 //!

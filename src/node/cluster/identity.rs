@@ -72,7 +72,7 @@ pub enum ProcessIdentityError {
 /// Locks the data directory `dir`. The lock is held until the returned file is dropped.
 ///
 /// # Errors
-/// [`IdentityError::InUse`] if another process holds the lock.
+/// [`ProcessIdentityError::InUse`] if another process holds the lock.
 pub fn lock(dir: &Path) -> Result<File, ProcessIdentityError> {
     let path = dir.join(LOCK);
     let error = |action, source| ProcessIdentityError::Io { action, path: path.clone(), source };
@@ -97,7 +97,7 @@ impl ProcessIdentity {
     /// Locks the data directory `dir`, and durably increments the boot counter.
     ///
     /// # Errors
-    /// [`IdentityError`]. The coordinator must not start.
+    /// [`ProcessIdentityError`]. The coordinator must not start.
     pub fn open(dir: &Path, node: NodeId, cluster: &str) -> Result<Self, ProcessIdentityError> {
         let lock = lock(dir)?;
         let log = dir.join(RAFT_DIR);

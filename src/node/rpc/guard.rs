@@ -293,7 +293,7 @@ pub fn disk_rollback_status(why: String) -> Status {
     )
 }
 
-/// Returns the caller's `grpc-parse_grpc_timeout`, or the default, capped at [`MAX_DEADLINE`].
+/// Returns the caller's `grpc-timeout`, or the default, capped at [`MAX_DEADLINE`].
 pub fn deadline(metadata: &MetadataMap) -> Duration {
     metadata
         .get("grpc-timeout")
@@ -303,7 +303,7 @@ pub fn deadline(metadata: &MetadataMap) -> Duration {
         .min(MAX_DEADLINE)
 }
 
-/// Reads a `grpc-parse_grpc_timeout`: up to 8 digits and a unit.
+/// Reads a `grpc-timeout`: up to 8 digits and a unit.
 fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 {

@@ -194,7 +194,7 @@ impl RunningCoordinator {
         if let Some(why) = quarantined {
             context.admission.quarantine_self(why);
         }
-        // Voting is still disabled here; `come_up` enables it.
+        // Voting is still disabled here; `become_ready` enables it.
         identity.mark_log_created()?;
         let (grpc_addr, http_addr) = (local_address(&grpc)?, local_address(&http)?);
         let (stop, stopped) = watch::channel(false);

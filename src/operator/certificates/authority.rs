@@ -29,7 +29,7 @@ pub struct RotationProgress {
     pub step: RotationStep,
     /// The start of the step, in seconds since 1970.
     pub since: i64,
-    /// Value of `spec.certificates.generate_ca` when the last rotation began.
+    /// Value of `spec.certificates.authority` when the last rotation began.
     pub number: i64,
 }
 

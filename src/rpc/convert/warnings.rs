@@ -58,7 +58,7 @@ fn classify_by_code(warning: &v1::Reason) -> WarningKind {
 /// Classifies a warning by the wording of release 0.2.0, for a coordinator that sends no
 /// `warning_reasons`.
 fn classify_by_text(text: &str) -> WarningKind {
-    // A condition reads `SERVICE: INSTANCE_KEYS: CONDITION: DETAIL`.
+    // A condition reads `SERVICE: INSTANCE: CONDITION: DETAIL`.
     let condition = text.split(": ").nth(2).map_or(ConditionKind::Other, ConditionKind::parse);
     if let Some(when) = text.strip_prefix("its certificate authority ") {
         WarningKind::Authority { when: when.to_owned() }

@@ -260,7 +260,7 @@ impl Write {
     }
 }
 
-/// How often what has happened; the bounds are in [`TcpLimits`](super::TcpLimits).
+/// How often what has happened; the bounds are in [`Bounds`](super::Bounds).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Used {
     /// Role changes opened.

@@ -1,5 +1,5 @@
 //! Simulates an agent's background probes: polling its server, opening fresh connections and
-//! running test commits. It mirrors `src/agent/probes.rs` and `peer_probe.rs`.
+//! running test commits. It mirrors `src/agent/postgres/monitor` and `peer_probe.rs`.
 
 use regent_core::agent::idle_polling::{IDLE_TEST_INTERVAL, PING_WITHIN};
 use regent_core::agent::machine::{AgentEvent, ProbeOutcome};

@@ -1,6 +1,6 @@
 //! Simulates the verified fence hook (D14) as a power switch that the Raft leader calls, mirroring
-//! `src/node/hooks.rs`. Some calls fail, either before or after the host is powered off. The switch
-//! must never report a running host as off, because the protocol trusts that report.
+//! `src/node/leader/hooks.rs`. Some calls fail, either before or after the host is powered off. The
+//! switch must never report a running host as off, because the protocol trusts that report.
 
 use regent_core::authz::Principal;
 use regent_core::command::{RoleCommand, StateCommand};

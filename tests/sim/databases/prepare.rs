@@ -1,5 +1,6 @@
-//! Simulates how a primary prepares for an announced switchover (`src/agent/prepare.rs`). It runs a
-//! checkpoint concurrently with its other steps while it keeps serving clients.
+//! Simulates how a primary prepares for an announced switchover
+//! (`src/agent/postgres/steps/checkpoint.rs`). It runs a checkpoint concurrently with its other
+//! steps while it keeps serving clients.
 
 use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
 use regent_core::id::Revision;

@@ -1,5 +1,5 @@
-//! Simulates the agent's steps (`src/agent/steps.rs`) and the engine operations behind them. Each
-//! step takes time, and at any instant it may fail, be aborted or be interrupted by a crash.
+//! Simulates the agent's steps (`src/agent/postgres/steps`) and the engine operations behind them.
+//! Each step takes time, and at any instant it may fail, be aborted or be interrupted by a crash.
 
 use regent_core::agent::machine::{AgentEvent, StepId, StepJob};
 use regent_core::agent::{AgentStep, StepResult};

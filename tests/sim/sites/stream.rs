@@ -1,5 +1,5 @@
 //! Models the logical replication apply worker, and the agent loop that maintains replication
-//! between the sites and reloads data. It mirrors `agent/site/stream.rs` and
+//! between the sites and reloads data. It mirrors `agent/postgres/site/stream.rs` and
 //! `engine/postgres/site/{stream,refill}.rs`.
 
 use regent_core::id::Epoch;

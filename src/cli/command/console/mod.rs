@@ -5,7 +5,7 @@
 //! health, and makes none of its own.
 //!
 //! - `guard` authenticates requests, and `assets` serves the static files.
-//! - `nodes` selects the coordinator to query, and `cache` shares responses among viewers.
+//! - `coordinators` selects the coordinator to query, and `cache` shares responses among viewers.
 //! - `fleet`, `screens` and `approvals` read from the cluster, and `actions` changes it.
 
 mod actions;

@@ -2,8 +2,8 @@
 //! verified promotion, and advancing the operation to its final phase.
 //!
 //! It also handles pausing and resuming a service, and the simple form of approval requests, which
-//! one answer decides. Requests with several approvers and further limits are handled in `question`
-//! and `vote`.
+//! one answer decides. Requests with several approvers and further limits are handled in
+//! `approval_request` and `vote`.
 
 use super::grant_checks::FailoverEvidence;
 use super::row::{Approval, ApprovalAnswer, Promotion, RoleOperation, ServicePause, ServiceRole};

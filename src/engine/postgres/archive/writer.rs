@@ -166,8 +166,8 @@ impl Postgres {
         Ok(self.archive_to_join(order).await?.map(|_| note.to_owned()))
     }
 
-    /// Polls the archive to determine `Staged::is_archive_in_use`. `in_backup` is the restored
-    /// backup's `archive_timeout`.
+    /// Polls the archive to determine `StagedCopyInfo::is_archive_in_use`. `in_backup` is the
+    /// restored backup's `archive_timeout`.
     ///
     /// # Errors
     /// When the archive cannot be listed, or is in use and the coordinators cannot request an

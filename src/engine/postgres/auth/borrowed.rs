@@ -97,7 +97,7 @@ pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<()
 }
 
 impl Postgres {
-    /// See [`crate::Followers::become_copy`].
+    /// See [`crate::ExternalFollower::become_copy`].
     pub async fn become_copy(&self) -> Result<u32, DiskError> {
         let refused = |why: &str| Err(DiskError::Setting(why.to_owned()));
         let Some(source) = self.options.shared.source.lock().clone() else {
@@ -162,7 +162,7 @@ impl Postgres {
         Ok(crc32c::crc32c(all.as_bytes()) & 0xffff)
     }
 
-    /// See [`crate::Followers::end_copy`].
+    /// See [`crate::ExternalFollower::end_copy`].
     pub async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError> {
         let Some(borrowed) = self.options.borrowed() else { return Ok(()) };
         let by = Instant::now() + QUERY_TIMEOUT;

@@ -7,15 +7,15 @@
 //! | `layout` | chooses the clone's directories, and removes unused ones |
 //! | `owned` | tracks which directories and files Regent may remove |
 //! | `swap` | replaces the data directory with the clone |
-//! | `mark` | the primary's checkpoint that a clone from another source must contain |
+//! | `freshness` | the primary's checkpoint that a clone from another source must contain |
 //! | `watch` | reports progress, detects stalls and limits the copy rate |
 //! | `writeback` | flushes the clone to disk gradually |
 //! | `removal` | deletes old files gradually |
 //!
 //! The old directory is untouched until the swap, so an interrupted clone costs only time. It is
 //! kept afterwards if it may have data that the source lacks, unless the clone had to be built
-//! inside it. [`regent_core::agent::room`] decides when it must be deleted first because the disk
-//! cannot hold both.
+//! inside it. [`regent_core::agent::clone_space`] decides when it must be deleted first because the
+//! disk cannot hold both.
 
 pub(super) mod freshness;
 pub(super) mod layout;

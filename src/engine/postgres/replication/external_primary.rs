@@ -86,7 +86,7 @@ async fn refuses_connections(host: &SourceServer, by: Instant) -> bool {
 }
 
 impl Postgres {
-    /// See [`crate::Followers::ask_source`].
+    /// See [`crate::ExternalFollower::ask_source`].
     pub async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus {
         let by = Instant::now() + within;
         let tcp = match timeout_at(by, ReplicationClient::connect(host))
@@ -129,7 +129,7 @@ impl Postgres {
         }
     }
 
-    /// See [`crate::Followers::lacks_wal`].
+    /// See [`crate::ExternalFollower::lacks_wal`].
     pub async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool {
         let Ok(cluster) = pg_control::read(&self.options.data_dir, self.programs()).await else {
             return false;
@@ -145,7 +145,7 @@ impl Postgres {
         matches!(timeout(WAL_CHECK_TIMEOUT, ask).await, Ok(Err(error)) if error.kind() == ErrorKind::NotFound)
     }
 
-    /// See [`crate::Followers::ends_with_shutdown`].
+    /// See [`crate::ExternalFollower::ends_with_shutdown`].
     pub async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError> {
         let dir = &self.options.data_dir;
         let cluster = pg_control::read(dir, self.programs()).await?;

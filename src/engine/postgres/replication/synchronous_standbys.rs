@@ -194,9 +194,10 @@ pub(crate) async fn set(
         .await?;
     if get::<bool>(&state, "in_recovery")? {
         // Nothing commits on a standby, so no proof is needed yet. The first commit after a
-        // promotion checks that the server has read the names (`Lane::run_with_names`). A WAL
-        // sender that has not read them still has a standby's names, which no instance satisfies,
-        // so it releases no commit. Nothing relies on the file until the promotion syncs it.
+        // promotion checks that the server has read the names (`CommitSession::run_with_names`). A
+        // WAL sender that has not read them still has a standby's names, which no instance
+        // satisfies, so it releases no commit. Nothing relies on the file until the promotion syncs
+        // it.
         let names = names.clone();
         pg.modify_files(move |options, programs| {
             let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;

@@ -228,8 +228,8 @@ impl Staging {
         }
     }
 
-    /// Fails if this cutover's swap would fail, and remembers the cutover so that [`Self::look`]
-    /// repeats the check.
+    /// Fails if this cutover's swap would fail, and remembers the cutover so that
+    /// [`Self::check_staged_copy`] repeats the check.
     fn expect_swap(&mut self, order: &CutoverOrder) -> Result<(), StageError> {
         self.pending_cutover = Some(order.clone());
         Ok(dirs::can_swap(&self.live.options, order)?)

@@ -1,6 +1,6 @@
-//! Simulates an instance's work in each cutover phase (`src/agent/cutover/work.rs`) on a model of
-//! the engine's staged copies. A copy is a WAL that contains its source's records, so the checker
-//! can tell which writes it has. The worker may read only its own host, the archive, and a
+//! Simulates an instance's work in each cutover phase (`src/agent/postgres/cutover/work.rs`) on a
+//! model of the engine's staged copies. A copy is a WAL that contains its source's records, so the
+//! checker can tell which writes it has. The worker may read only its own host, the archive, and a
 //! reachable instance that builds the copy.
 
 use std::collections::BTreeMap;

@@ -93,7 +93,7 @@ impl PatroniFiles {
         }
     }
 
-    /// Returns the port in `postgresql.parse_listen`, or `None` if no file sets that key. Fails if
+    /// Returns the port in `postgresql.listen`, or `None` if no file sets that key. Fails if
     /// the files disagree.
     pub fn port(&self) -> CliResult<Option<u16>> {
         let all = self.host_files.iter().filter_map(|it| string_value(&it.1, "postgresql.listen"));
