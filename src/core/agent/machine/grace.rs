@@ -181,8 +181,8 @@ impl AgentMachine {
         let is_recorded = self.session().is_some_and(|it| it.is_weak_committed);
         if !self.grace.is_requested {
             if is_recorded && self.grace.shortened_deadline.is_none() && self.has_long_deadline() {
-                // Under the monotonic deadline rule (F2) the fencer refuses an earlier deadline, so
-                // the long deadline must be removed first.
+                // Under the monotonic deadline rule (F2) the fencer keeps the later of two
+                // deadlines, so the long deadline must be removed first.
                 self.disarm(None);
                 let arm = self.next_fencer_deadline(until);
                 self.grace.shortened_deadline = Some(arm.number);

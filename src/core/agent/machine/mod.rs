@@ -12,7 +12,9 @@
 //!
 //! The agent must never act on a promise that is not on disk, because it would forget that promise
 //! in a crash (section B of `protocol.md`). So the machine adopts a change to the agent state file
-//! only after [`AgentEvent::Stored`] has confirmed the write.
+//! only after [`AgentEvent::Stored`] has confirmed the write. The exception is
+//! `set_failsafe_latch`, which sets the latch in memory before the write is stored. That is safe
+//! because the latch only restricts the primary.
 //!
 //! - `orders`: replies and instructions from the coordinators, and faults injected by drills.
 //! - `state_writes`: writes to the agent state file, and the action that follows each.

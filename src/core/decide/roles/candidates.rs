@@ -7,13 +7,12 @@
 use std::cmp::Reverse;
 
 use super::ReconcilePass;
-use super::approval_candidate::DataRank;
 use super::verdict::is_fresh;
-use crate::id::InstanceName;
+use crate::id::{Epoch, InstanceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::{FenceAckKind, Position, Receipt, condition};
+use crate::role::{FenceAckKind, Lsn, Position, Receipt, condition};
 use crate::spec::{
     FailoverScope, InstanceSpec, OnViolation, ReplicationMode, ServiceSpec, SyncScope,
 };
@@ -35,6 +34,48 @@ pub struct PromotionCandidate<'a> {
     pub spec: &'a InstanceSpec,
     /// End of the instance's WAL.
     pub position: Position,
+}
+
+/// Estimate of how much data an instance has, ordered from least to most. It is used only to sort
+/// candidates: no safety proof or loss bound depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DataRank {
+    /// The instance has no data.
+    Empty,
+    /// The instance's replication position is unknown, and this Raft leader has not seen an earlier
+    /// one.
+    Unseen,
+    /// The instance's position is too old to satisfy the loss bound, or is only the last one seen
+    /// before it became unknown.
+    Reached {
+        epoch: Epoch,
+        end: Lsn,
+        /// True if this is the instance's current position, and false if it is only the last one
+        /// seen.
+        is_known: bool,
+    },
+    /// The instance's replication position is unknown, but it was the last instance to accept
+    /// writes.
+    LastPrimary,
+    /// A known, recent position, which ranks above every estimate. All PostgreSQL positions have
+    /// this rank.
+    Current { epoch: Epoch, end: Lsn },
+}
+
+impl DataRank {
+    /// Returns true if this Raft leader has never seen a replication position for the instance.
+    pub(super) fn is_unseen(self) -> bool {
+        self == Self::Unseen
+    }
+
+    /// Returns true if there is evidence that this rank represents more data than `other`.
+    pub(super) fn exceeds(self, other: Self) -> bool {
+        // The previous Raft leader may have chosen `other` because of a position that this leader
+        // never saw. A known but old position is therefore no evidence of more data.
+        let is_incomparable =
+            other.is_unseen() && matches!(self, Self::Reached { is_known: true, .. });
+        self > other && !is_incomparable
+    }
 }
 
 /// The sort key of a candidate, where higher is better. The derived ordering compares the fields
@@ -229,12 +270,16 @@ impl<'l> ReconcilePass<'l> {
     /// - would accept clients;
     /// - is the requested target, however far away it is;
     /// - needs no approval;
+    /// - is within `max_failover_scope` of the former primary;
     /// - would have standbys of its own;
     /// - has a host that is compatible with the data;
     /// - is outside any evacuated area;
     /// - has the replication slot for the other half of an active-active pair;
     /// - has the most WAL;
-    /// - has not failed recently, for a program without data.
+    /// - is on the highest timeline;
+    /// - has not failed recently, for a program without data;
+    /// - is the old primary if nothing is known about its data, and otherwise is a standby;
+    /// - is in the former primary's region.
     ///
     /// Ties are broken by closeness to the old primary, then by priority, and then by name.
     pub(super) fn ranked_candidates(

@@ -337,8 +337,9 @@ pub(super) fn fetch(
 /// continue.
 ///
 /// The abort is rejected once the old primary has reported that it stopped, or if its lease has
-/// expired and that expiry can count as a fencing proof. The old primary can then return only
-/// through a new grant of the primary role.
+/// expired in lease mode or while it may commit without a standby. This includes an expiry with a
+/// weak fencer or during a pause, although such an expiry is not a fencing proof. The old primary
+/// can then return only through a new grant of the primary role.
 pub(super) fn close(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
