@@ -141,7 +141,7 @@ impl Client {
     }
 
     /// Sends a campaign under the caller's request id, which orders it relative to the session's
-    /// resignations (see [`super::seat`]).
+    /// resignations (see [`super::candidacy`]).
     pub(super) async fn campaign(
         &self,
         id: IdempotencyKey,
@@ -153,7 +153,7 @@ impl Client {
     }
 
     /// Sends a resignation under the caller's request id, which orders it relative to the session's
-    /// campaigns (see [`super::seat`]).
+    /// campaigns (see [`super::candidacy`]).
     pub(super) async fn resign(
         &self,
         id: IdempotencyKey,

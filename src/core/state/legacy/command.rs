@@ -31,8 +31,8 @@ use crate::state::role::approval_request::{ApprovalProposal, VoteChoice};
 use crate::state::windows::WindowSpec;
 use crate::timing::Timing;
 
-/// A command in the legacy positional format. [`crate::command::Command`] documents the meaning of
-/// each command.
+/// A command in the legacy positional format. [`crate::command::StateCommand`] documents the
+/// meaning of each command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LegacyCommand {
     Bootstrap {
