@@ -28,7 +28,7 @@ pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
             continue;
         }
         let binary = if goes_back { stage.lab().binary } else { stage.binary.clone() };
-        stage.machine(machine).install(Some(binary.as_path()).filter(|_| !goes_back))?;
+        stage.machine(machine).install((!goes_back).then_some(binary.as_path()))?;
         strike.begin();
         stage.restart(machine, Signal::Terminate)?;
         retry(START, || {

@@ -90,9 +90,7 @@ impl World<'_> {
             self.stage.network.address_of_instance(at as u8),
         );
         let instance = LabInstance {
-            site: Some(service.to_owned())
-                .filter(|_| service != self.service)
-                .or(like.site.clone()),
+            site: (service != self.service).then(|| service.to_owned()).or(like.site.clone()),
             zone: format!("z{at}"),
             host: address.to_string(),
             http: format!("{address}:{}", network::port::AGENT),

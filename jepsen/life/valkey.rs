@@ -27,7 +27,7 @@ pub async fn write(
     ledger: Arc<Mutex<Ledger>>,
     pause: Duration,
 ) {
-    for turn in 0.. {
+    for turn in 0..=usize::MAX {
         sleep(pause).await;
         let access = access.lock().clone();
         let at = turn % access.hosts.len();

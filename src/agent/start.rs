@@ -29,7 +29,7 @@ use crate::postgres::steps::checkpoint;
 use crate::postgres::tasks::TaskChannels;
 use crate::postgres::tasks::service_settings;
 use crate::report::TaskReport;
-use crate::runtime::runtime::AgentRuntime;
+use crate::runtime::context::AgentRuntime;
 use crate::server::{ManagedPostgres, PostgresPeerProber};
 use crate::start_error::StartError;
 use crate::state::volume;

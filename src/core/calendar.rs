@@ -13,7 +13,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::time::WallMs;
 
-/// The abbreviated names of the weekdays. Bit 0 of [`Weekly::days`] is Monday.
+/// The abbreviated names of the weekdays. Bit 0 of [`WeeklySchedule::days`] is Monday.
 pub const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 pub const DAY_MS: u64 = 86_400_000;
 /// Maximum number of UTC offset changes in a time zone, enough for 32 years of daylight saving

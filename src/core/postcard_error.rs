@@ -33,7 +33,8 @@ mod tests {
     #[test]
     fn each_kind_of_damage_is_described_in_a_sentence() {
         let message = |bytes: &[u8]| {
-            PostcardError::from(postcard::from_bytes_exact::<bool>(bytes).unwrap_err()).to_string()
+            PostcardError::from(postcard::from_bytes_exact::<bool>(bytes).expect_err("damaged"))
+                .to_string()
         };
         assert_eq!(message(&[]), "the data ends too early");
         assert_eq!(message(&[1, 0]), "unexpected bytes follow the end of the data");

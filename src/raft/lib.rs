@@ -13,10 +13,6 @@
 //! - [`runtime`]: tokio with hooks for the simulator.
 //! - [`store`]: the log and the snapshots on disk.
 
-// The `NotLeader` error contains the leader's `Member` by value. It is rare and handled
-// immediately, so boxing it would only complicate every caller.
-#![allow(clippy::result_large_err)]
-
 pub mod api;
 mod compaction;
 mod config;

@@ -94,7 +94,8 @@ pub(crate) fn encode<T: Serialize>(body: &T) -> Bytes {
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TransportError> {
     match bytes.split_first() {
         None => Err(TransportError("the Raft message is empty".into())),
-        Some((&WIRE_VERSION, body)) => postcard::from_bytes(body).map_err(regent_core::PostcardError::from)
+        Some((&WIRE_VERSION, body)) => postcard::from_bytes(body)
+            .map_err(regent_core::PostcardError::from)
             .map_err(|e| TransportError(format!("the Raft message cannot be decoded: {e}"))),
         Some((version, _)) => Err(TransportError(format!(
             "the Raft message has version {version}, but this coordinator reads version \

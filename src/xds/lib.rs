@@ -13,11 +13,11 @@
 //! endpoints), named `<service>.write` and `<service>.read`. A response depends only on the routes
 //! and the client, so it has the same version on every coordinator.
 //!
-//! This crate has no access to a clock, the coordinator or the Raft log. The [`Source`] decides
+//! This crate has no access to a clock, the coordinator or the Raft log. The [`XdsRouteSource`] decides
 //! which services a caller may read. It also resolves host names, because EDS accepts only IP
 //! addresses.
 //!
-//! [`Source`]: serve::Source
+//! [`XdsRouteSource`]: serve::XdsRouteSource
 
 #[macro_use]
 mod message;

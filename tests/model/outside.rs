@@ -204,7 +204,7 @@ impl Model for Outside {
             Action::Grant if self.may_grant(state) => next.is_taken = true,
             _ => return None,
         }
-        Some(next).filter(|_| !state.is_taken || action == Action::Promote)
+        (!state.is_taken || action == Action::Promote).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {

@@ -25,7 +25,7 @@ use super::process::{self, FencedProcess};
 use super::redundancy::RedundancyTracker;
 use crate::config::other::DriverConfig;
 use crate::guard::GuardError;
-use crate::runtime::runtime::AgentRuntime;
+use crate::runtime::context::AgentRuntime;
 use crate::server::{ManagedServer, PeerProber};
 use crate::step_error::{StepError, failed};
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::process::FencedProcess;
 use crate::report::{LoginFailure, TaskReport};
-use crate::runtime::runtime::AgentRuntime;
+use crate::runtime::context::AgentRuntime;
 use crate::ticker::Ticker;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -21,7 +21,7 @@ use regent_tasks::erased;
 use tokio::sync::Notify;
 
 use crate::config::other::NonPostgresConfig;
-use crate::runtime::runtime::AgentRuntime;
+use crate::runtime::context::AgentRuntime;
 use crate::start_error::StartError;
 
 pub(crate) async fn run_agent(

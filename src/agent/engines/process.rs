@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use crate::config::HostConfig;
 use crate::guard::{FencerHandle, GuardError};
 use crate::report::TaskReport;
-use crate::runtime::runtime::AgentRuntime;
+use crate::runtime::context::AgentRuntime;
 use crate::step_error::{StepError, failed};
 
 /// Timeout of a clean shutdown. During fencing, the fencer's deadline comes earlier.

@@ -19,7 +19,7 @@ use super::process::{FencedProcess, STOP_TIMEOUT};
 use crate::config::other::ProgramConfig;
 use crate::guard::GuardError;
 use crate::report::TaskReport;
-use crate::runtime::runtime::AgentRuntime;
+use crate::runtime::context::AgentRuntime;
 use crate::server::{ManagedServer, PeerProber};
 use crate::step_error::{StepError, failed};
 use crate::ticker::Ticker;

@@ -360,7 +360,7 @@ impl FencerHandle {
         let inside = running.pid;
         let found =
             self.request(move |fencer| Ok(fencer.host_pid(inside).ok().flatten())).await.ok()?;
-        *self.postmaster.lock() = Some((which, found)).filter(|_| found.is_some());
+        *self.postmaster.lock() = found.is_some().then_some((which, found));
         found
     }
 

@@ -7,8 +7,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::postgres::site::ServedPartitions;
 use crate::roster::RosterMember;
+use crate::status::ServedPartitions;
 
 pub fn page(published: PublishedStatus) -> SharedPage {
     let tags = [("zone", "a"), ("nofailover", "false")].map(|(a, b)| (a.into(), b.into())).into();

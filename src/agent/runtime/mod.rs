@@ -4,12 +4,12 @@
 //! The loop blocks only for the fsync of the agent state file. Anything that may hang, such as a
 //! query, a step or a call to a coordinator, runs in a background task and reports back.
 
+pub(crate) mod context;
 pub(crate) mod effects;
 pub(crate) mod events;
 pub(crate) mod inputs;
 pub(crate) mod notices;
 pub(crate) mod refusals;
-pub(crate) mod runtime;
 
 use std::sync::Arc;
 use std::time::Duration;

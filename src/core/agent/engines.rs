@@ -48,7 +48,7 @@ impl PromoteCalls {
     /// Starts a count of zero for `epoch`. Called when the agent records the epoch in the agent
     /// state file, which it does before the first `promote` call.
     pub fn for_epoch(epoch: Epoch) -> Self {
-        Self { epoch: epoch, count: 0 }
+        Self { epoch, count: 0 }
     }
 
     /// Counts a promotion that is about to begin. The call counts as sent unless the step later

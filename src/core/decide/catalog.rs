@@ -235,7 +235,7 @@ catalog! {
         InstanceUnchecked "instance_unchecked" Unchecked;
         DiskUnchecked "disk_unchecked" Unchecked;
         CloneReplacesData "clone_replaces_data" Note;
-        CloneLacksRoom "clone_lacks_room" Warning;
+        CloneLacksSpace "clone_lacks_room" Warning;
         CommitLatencyUnusual "commit_latency_unusual" Warning;
         LagUnusual "lag_unusual" Warning;
         BackupsUnchecked "backups_unchecked" Unchecked;

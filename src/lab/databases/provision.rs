@@ -192,7 +192,7 @@ fn plan_databases(
     let count = places.len();
     let found = ports::find_free(2 * count + 4).ok_or(DatabaseError::Ports)?;
     let (front, found) = found.split_at(4);
-    let instances = found.chunks_exact(2).zip(places).enumerate();
+    let instances = found.as_chunks::<2>().0.iter().zip(places).enumerate();
     let instances = instances.map(|(at, (ports, (region, zone)))| {
         let id = options.engine.instance_name(at);
         LabInstance {

@@ -87,7 +87,7 @@ impl NodeContext {
             let term = self.leadership.status().term;
             let poll_loop = async {
                 let mut stakes = BTreeMap::new();
-                for poll_count in 0_u64.. {
+                for poll_count in 0..=u64::MAX {
                     if poll_count % POLLS_PER_RECOUNT == 0 {
                         stakes = self.stakes();
                     }

@@ -116,7 +116,7 @@ impl RoutingView {
             None if stays_closed || routes.drains => best.route(0, Vec::new()),
             None => return DesiredRoutes::default(),
         };
-        let readers = Some(best.readers()).filter(|_| !routes.reads_unknown);
+        let readers = (!routes.reads_unknown).then(|| best.readers());
         let differs = readers.is_some() && readers != self.reads;
         if has_lasted(&mut self.reads_differ_since, differs, READ_ROUTE_DELAY, now) {
             (self.reads, self.reads_differ_since) = (readers.clone(), None);

@@ -157,14 +157,8 @@ mod tests {
         }
     }
 
-    struct Idle;
-    impl Wake for Idle {
-        fn wake(self: Arc<Self>) {}
-    }
-
     fn finish(mut step: impl FnMut(&mut Context<'_>) -> Poll<io::Result<()>>) {
-        let waker = Waker::from(Arc::new(Idle));
-        let mut cx = Context::from_waker(&waker);
+        let mut cx = Context::from_waker(Waker::noop());
         for _ in 0..100_000 {
             if let Poll::Ready(done) = step(&mut cx) {
                 return done.expect("nothing fails");

@@ -54,9 +54,9 @@ impl FalseClock {
             [kernel.boottime_us, kernel.raw_us, shown.boottime_us, shown.raw_us, rate, wall];
         let mut bytes = [0; Self::BYTES];
         for (place, word) in
-            bytes.chunks_exact_mut(8).zip(words.into_iter().chain([checksum(&words)]))
+            bytes.as_chunks_mut::<8>().0.iter_mut().zip(words.into_iter().chain([checksum(&words)]))
         {
-            place.copy_from_slice(&word.to_le_bytes());
+            *place = word.to_le_bytes();
         }
         bytes
     }

@@ -29,7 +29,7 @@ pub use endpoints::{EndpointAssignment, UnroutableInstance, endpoints};
 /// An encoded xDS resource with its name and version.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resource {
-    /// The resource name. It is a valid [`Name`], except for a placeholder listener, which can have
+    /// The resource name. It is a valid [`ResourceName`], except for a placeholder listener, which can have
     /// any name.
     pub name: String,
     /// A hash of the encoded message. For endpoints it is prefixed with the epoch, as in

@@ -151,7 +151,7 @@ async fn holds_and_follows(what: &str, stage: &Stage, far: Far) {
     let mut cut = JoinSet::new();
     for (mut stream, with) in sessions {
         assert_eq!(with, "a");
-        cut.spawn(async move { stream.read(&mut [0]).await.map_or(0, |read| read) });
+        cut.spawn(async move { stream.read(&mut [0]).await.unwrap_or(0) });
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(cut.try_join_next().is_none(), "{what}: a session was cut for nothing");

@@ -151,7 +151,7 @@ async fn leader_tick(node: Handle) {
                 && node.consensus.wait_applied(at, ASK).await.is_ok()
             {
                 let now = node.consensus.status().borrow().clone();
-                confirmed = Some(now.term).filter(|_| now.is_leader);
+                confirmed = now.is_leader.then_some(now.term);
             }
         }
         for command in decide(&node, confirmed) {

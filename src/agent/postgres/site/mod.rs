@@ -21,13 +21,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::agent::machine::RequestTopic;
-use regent_core::id::{Epoch, PartitionName, ServiceName};
+use regent_core::id::{Epoch, ServiceName};
 use regent_core::site::{SiteFact, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState};
 use regent_engine::{ReceivedHeartbeats, SiteError, SiteSessionPurpose, Sites};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::report::TaskReport;
+use crate::status::ServedPartitions;
 
 /// Interval at which a standby checks for its trailing replication slot.
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,16 +83,6 @@ pub(crate) struct SiteMember {
     pub role: watch::Sender<SiteRole>,
     findings: Mutex<SiteFindings>,
     reports: mpsc::UnboundedSender<TaskReport>,
-}
-
-/// The partitions that the health check endpoint may report as writable or readable on this
-/// instance.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServedPartitions {
-    /// The partitions whose write gates are open here.
-    pub writes: Vec<PartitionName>,
-    /// The partitions of which this site has a current copy.
-    pub reads: Vec<PartitionName>,
 }
 
 impl SiteMember {

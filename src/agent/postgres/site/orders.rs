@@ -44,7 +44,10 @@ impl SiteMember {
     ) {
         let (mut duties, mut session, mut failing) = (self.role.subscribe(), None, None);
         while let Some(order) = self.order() {
-            let is_replaced = |duty: &SiteRole| !matches!(duty, SiteRole::Primary(_, now) if is_same_work(now, &order));
+            let is_replaced = |duty: &SiteRole| match duty {
+                SiteRole::Primary(_, now) => !is_same_work(now, &order),
+                _ => true,
+            };
             let error = tokio::select! {
                 biased;
                 _ = duties.wait_for(is_replaced) => continue,

@@ -180,6 +180,6 @@ impl AgentMachine {
         let limit = self.lease.reported_failsafe_limit();
         let reported = RenewalObligations { promises: self.promised.reported.clone(), limit };
         self.failsafe_record_writes.covered_after_failure =
-            Some(reported).filter(|_| !leaves_out(Mutant::FailedWriteMayLand));
+            (!leaves_out(Mutant::FailedWriteMayLand)).then_some(reported);
     }
 }

@@ -156,7 +156,7 @@ impl DoctorFinding {
                     FindingCode::CloneReplacesData
                 }
                 InstanceFinding::CloneLacksSpace(CloneFit::Ask | CloneFit::Short(_)) => {
-                    FindingCode::CloneLacksRoom
+                    FindingCode::CloneLacksSpace
                 }
                 InstanceFinding::CommitsSlow { .. } => FindingCode::CommitLatencyUnusual,
                 InstanceFinding::LagUnusual { .. } => FindingCode::LagUnusual,

@@ -46,7 +46,7 @@ fn findings_about_a_service_keep_their_codes_and_severities() {
     use FindingSeverity::{Critical, Note, Warning};
     use InstanceFinding::*;
     use RecoveryFinding::*;
-    let name: InstanceName = "pg1".parse().unwrap();
+    let name: InstanceName = "pg1".parse().expect("a valid name");
     let area = || Area { region: "r".into(), zone: "z".into() };
     let instance = |finding| Instance(name.clone(), finding);
     let point = |domain, severity| SinglePoint {

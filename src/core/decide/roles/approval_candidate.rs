@@ -7,60 +7,18 @@
 //! from one that has been unavailable for a while.
 
 use super::ReconcilePass;
-use super::candidates::PromotionCandidate;
+use super::candidates::{DataRank, PromotionCandidate};
 use super::cross_region::CANDIDATE_UNREACHABLE_TIMEOUT;
-use crate::id::{Epoch, InstanceName};
+use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
+use crate::role::Position;
 use crate::role::lineage::DataExtent;
-use crate::role::{Lsn, Position};
 use crate::spec::{EngineKind, InstanceSpec};
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
-
-/// Estimate of how much data an instance has, ordered from least to most. It is used only to sort
-/// candidates: no safety proof or loss bound depends on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum DataRank {
-    /// The instance has no data.
-    Empty,
-    /// The instance's replication position is unknown, and this Raft leader has not seen an earlier
-    /// one.
-    Unseen,
-    /// The instance's position is too old to satisfy the loss bound, or is only the last one seen
-    /// before it became unknown.
-    Reached {
-        epoch: Epoch,
-        end: Lsn,
-        /// True if this is the instance's current position, and false if it is only the last one
-        /// seen.
-        is_known: bool,
-    },
-    /// The instance's replication position is unknown, but it was the last instance to accept
-    /// writes.
-    LastPrimary,
-    /// A known, recent position, which ranks above every estimate. All PostgreSQL positions have
-    /// this rank.
-    Current { epoch: Epoch, end: Lsn },
-}
-
-impl DataRank {
-    /// Returns true if this Raft leader has never seen a replication position for the instance.
-    pub(super) fn is_unseen(self) -> bool {
-        self == Self::Unseen
-    }
-
-    /// Returns true if there is evidence that this rank represents more data than `other`.
-    pub(super) fn exceeds(self, other: Self) -> bool {
-        // The previous Raft leader may have chosen `other` because of a position that this leader
-        // never saw. A known but old position is therefore no evidence of more data.
-        let is_incomparable =
-            other.is_unseen() && matches!(self, Self::Reached { is_known: true, .. });
-        self > other && !is_incomparable
-    }
-}
 
 impl ReconcilePass<'_> {
     /// Estimates how much data an instance has, given the replication `position` that it reports.

@@ -242,7 +242,7 @@ impl HealthEvidence<'_> {
         let is_standby =
             |name: &&InstanceName| self.primary_spec().is_none_or(|it| it.name != **name);
         let expired = |name| self.expired_certificate(Some(name).filter(is_standby)?);
-        let audited = |name| Some(name).filter(|_| !open.refusals.is_empty()).and_then(refused);
+        let audited = |name| (!open.refusals.is_empty()).then_some(name).and_then(refused);
         silent.filter_map(|name| expired(name).or_else(|| audited(name))).collect()
     }
 

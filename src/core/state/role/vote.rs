@@ -55,7 +55,7 @@ pub(in crate::state) fn cast_vote(
             .map(|instance| instance.locality.region.clone());
         extras::update(tx, name, |row| row.allowed = region.map(|region| (operation, region)));
     }
-    row.approval = Some(asked).filter(|_| !is_spent);
+    row.approval = (!is_spent).then_some(asked);
     let (kind, epoch) = (row.kind.clone(), role.epoch);
     tx.set_operation(&(name.clone(), operation), Some(row));
     save_role(tx, name, role);

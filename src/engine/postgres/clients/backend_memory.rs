@@ -159,7 +159,7 @@ fn find_symbol(image: &[u8]) -> Option<(u64, bool)> {
     let dynamic =
         (0..count).filter_map(section).find(|header| u32_at(header, 4) == Some(DYNSYM))?;
     let names = content(section(usize::try_from(u32_at(dynamic, 40)?).ok()?)?)?;
-    content(dynamic)?.chunks_exact(SYMBOL_BYTES).find_map(|entry| {
+    content(dynamic)?.as_chunks::<SYMBOL_BYTES>().0.iter().find_map(|entry| {
         let name = names.get(usize::try_from(u32_at(entry, 0)?).ok()?..)?;
         let is_it = name.strip_prefix(SYMBOL)?.first() == Some(&0);
         // The symbol must be defined in this executable and have the size of an `int`.

@@ -80,7 +80,7 @@ fn is_null(text: &str) -> bool {
 /// is not a string.
 fn build_mapping(items: &[Value]) -> Option<Map<String, Value>> {
     let (mut merged, mut own) = (Map::new(), Map::new());
-    for pair in items.chunks_exact(2) {
+    for pair in items.as_chunks::<2>().0 {
         match (pair[0].as_str()?, &pair[1]) {
             ("<<", Value::Array(all)) => {
                 merged.extend(all.iter().rev().filter_map(Value::as_object).flat_map(Map::clone));

@@ -187,7 +187,7 @@ impl Rig {
     }
 
     pub fn on(&mut self, event: AgentEvent) {
-        let mut next = Some(event).filter(|_| !self.is_dead && !self.has_exited);
+        let mut next = (!self.is_dead && !self.has_exited).then_some(event);
         while let Some(event) = next.take() {
             if let Some(session) = &mut self.bench.facts.session {
                 let in_log = self.reports.last_committed();
