@@ -292,7 +292,7 @@ pub enum LoginProbeResult {
     Unknown,
     /// The server answered after this many milliseconds.
     Answered(u64),
-    /// The last attempt failed.
+    /// The last attempt to log in and run the query failed.
     Failed {
         /// Time since the first of the consecutive failures, in milliseconds.
         since_ms: u64,

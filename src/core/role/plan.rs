@@ -150,7 +150,8 @@ pub enum CompletenessProof {
     /// candidate has at least as much WAL as each of them.
     #[n(3)]
     Recruits,
-    /// The possible data loss is within the bound that the policy allows in lease mode.
+    /// The possible data loss is within a bound that the policy sets, either for commits that waited
+    /// for no standby or for a cross-region failover.
     #[n(4)]
     WithinBound,
     /// The possible data loss is within what the approvers allowed.

@@ -197,7 +197,7 @@ pub(super) async fn run(
 /// The state of the active-active pair that the command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WaitCondition {
-    /// Neither site is still reloading its data.
+    /// Both sites have finished loading their data, so changes stream between them.
     Streams,
     /// The pair is ready to hand over partitions. If `refills` is set, that site must first be seen
     /// to stop streaming.

@@ -7,7 +7,7 @@
 //! - Candidate eligibility (D4): the candidate may be primary, and has itself acknowledged the
 //!   fence.
 //!
-//! `docs/internals/protocol.md` calls these OUT, COMPLETE and FREE. Each check returns a proof or
+//! The decision records call these OUT, COMPLETE and FREE. Each check returns a proof or
 //! explains what is missing. The state machine uses the checks to validate a grant, and the Raft
 //! leader and `explain` use them to find out what a failover is waiting for.
 //!
@@ -206,6 +206,10 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns the proof that `candidate` has every commit that may have been acknowledged, or that
     /// the loss bound or an approval allows losing `loss`. This is the candidate completeness rule
     /// (D3).
+    ///
+    /// The usual proof is `HoldsResign` in a switchover, and `Recruits` in a quorum-mode failover,
+    /// for which `completeness_gap` does the counting. The cases before those handle services
+    /// without data and untrusted data, and the cases after them allow a loss.
     ///
     /// # Errors
     /// Returns the violated rule and an explanation of what is missing.
