@@ -94,7 +94,7 @@ pub enum StateCommand {
     /// A restore or an upgrade of a service.
     #[n(11)]
     Cutover(#[n(0)] ServiceName, #[n(1)] Box<CutoverChange>),
-    /// An approval request of any kind.
+    /// A command about one of the service's approval requests, such as a vote.
     #[n(12)]
     Approval(#[n(0)] ServiceName, #[n(1)] ApprovalCommand),
     /// The data verification of a service or an active-active pair.

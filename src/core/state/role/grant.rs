@@ -112,8 +112,8 @@ pub(super) fn grant(
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 
-/// Returns the disk of the primary that `operation` replaces, for a service whose Raft log has no
-/// current primary.
+/// Returns the disk of the former primary that `operation` replaces. This is needed when the Raft
+/// log records no primary although one existed, as after a restore of the coordinators.
 fn former_primary_disk(case: &FailoverEvidence<'_>, operation: &RoleOperation) -> OldPrimaryDisk {
     if let Some(former) = case.former_primary()
         && let Some(from) = &operation.from
