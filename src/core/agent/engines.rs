@@ -107,18 +107,17 @@ impl StepInputs<'_> {
     /// assume that it never ran, and start a second copy elsewhere.
     fn program_step(&self, order: &DesiredRole, epoch: Epoch) -> AgentStep {
         let world = self.world;
-        let (is_granted, leads) =
-            (matches!(order, DesiredRole::Lead { .. }), self.agent_state.led == epoch);
+        let is_granted = matches!(order, DesiredRole::Lead { .. });
+        let has_recorded_grant = self.agent_state.led == epoch;
         match (world.run, order.fence()) {
             (ServerRunState::Down, Some(fence)) => {
-                let (proof, position) = (FenceAckKind::Recruited, Some(Position::default()));
-                self.acknowledge_fence_step(FencePromise {
+                let promise = FencePromise {
                     fence,
-                    proof,
-                    position,
+                    proof: FenceAckKind::Recruited,
+                    position: Some(Position::default()),
                     is_proven: true,
-                })
-                .unwrap_or(AgentStep::Rest)
+                };
+                self.acknowledge_fence_step(promise).unwrap_or(AgentStep::Rest)
             }
             (ServerRunState::Down, _) if !is_granted => AgentStep::Rest,
             (ServerRunState::Down, _)
@@ -126,9 +125,9 @@ impl StepInputs<'_> {
             {
                 WAIT_FOR_LEASE_CONFIRMATION
             }
-            (ServerRunState::Down, _) if !leads => AgentStep::NoteLead(epoch),
+            (ServerRunState::Down, _) if !has_recorded_grant => AgentStep::NoteLead(epoch),
             (ServerRunState::Down, _) => AgentStep::StartPrimary,
-            _ if !is_granted || !leads || self.local.is_unhealthy => AgentStep::Kill,
+            _ if !is_granted || !has_recorded_grant || self.local.is_unhealthy => AgentStep::Kill,
             _ if world.is_restart_requested && world.holds_lease => AgentStep::RestartPrimary,
             (ServerRunState::Primary, _) => self.serving_step(epoch),
             _ => AgentStep::Rest,
@@ -145,16 +144,17 @@ impl StepInputs<'_> {
     /// - New replication history (N6): the Raft log must record the history that the promotion
     ///   began before the server admits clients.
     fn primary_step(&self, epoch: Epoch) -> AgentStep {
-        let (world, leads) = (self.world, self.agent_state.led == epoch);
+        let world = self.world;
+        let has_recorded_grant = self.agent_state.led == epoch;
         let Some(branch) = self.agent_state.lineage.find_by_epoch(epoch) else {
             return AgentStep::Rest;
         };
-        let has_base = world.received.is_some_and(|own| own.covers(&branch.base));
+        let has_base = world.received.is_some_and(|received| received.covers(&branch.base));
         match (world.run, branch.name, self.local.history) {
             (ServerRunState::Down, ..) => {
                 AgentStep::Stuck("the server has stopped, and needs a failover")
             }
-            (ServerRunState::Primary, ..) if !leads => AgentStep::Kill,
+            (ServerRunState::Primary, ..) if !has_recorded_grant => AgentStep::Kill,
             (ServerRunState::Primary, Some(recorded), Some(own))
                 if recorded != own && !leaves_out(Mutant::HistoryKept) =>
             {
@@ -170,7 +170,7 @@ impl StepInputs<'_> {
             _ if !has_base && !leaves_out(Mutant::PromotesAtLeast) => AgentStep::Kill,
             _ if !world.has_locked_out_clients => AgentStep::ShutReaders,
             _ if !world.holds_lease => WAIT_FOR_LEASE_CONFIRMATION,
-            _ if !leads => AgentStep::NoteLead(epoch),
+            _ if !has_recorded_grant => AgentStep::NoteLead(epoch),
             _ => AgentStep::Promote(0),
         }
     }
@@ -198,7 +198,7 @@ impl StepInputs<'_> {
             _ if world.is_restart_requested && !world.is_likely_next_primary => {
                 AgentStep::Restart(upstream.clone())
             }
-            Some(Some(set)) if world.run == ServerRunState::Starting && set != upstream => {
+            Some(Some(current)) if world.run == ServerRunState::Starting && current != upstream => {
                 AgentStep::Detach
             }
             _ if world.run != ServerRunState::Standby
@@ -211,10 +211,12 @@ impl StepInputs<'_> {
                 AgentStep::Stuck("a drill has interrupted replication")
             }
             _ if world.is_replication_cut => AgentStep::Detach,
-            Some(Some(set)) if set == upstream && world.is_streaming && !world.accepts_clients => {
+            Some(Some(current))
+                if current == upstream && world.is_streaming && !world.accepts_clients =>
+            {
                 AgentStep::Open
             }
-            Some(Some(set)) if set == upstream => AgentStep::Rest,
+            Some(Some(current)) if current == upstream => AgentStep::Rest,
             _ => AgentStep::Follow(upstream.clone()),
         }
     }
@@ -235,7 +237,7 @@ impl StepInputs<'_> {
             (None, Some(_)) => FenceAckKind::Recruited,
             (None, None) => FenceAckKind::Detached,
         };
-        let is_proven = stopped.is_none_or(|it| it.is_proven);
+        let is_proven = stopped.is_none_or(|promise| promise.is_proven);
         let receipt =
             self.acknowledge_fence_step(FencePromise { fence, proof, position, is_proven });
         match world.run {
@@ -251,8 +253,15 @@ impl StepInputs<'_> {
     /// Returns the next step for a primary that must stop because of `fence`. `in_order` is true if
     /// it should step down cleanly, as in a switchover, instead of being killed.
     fn stop_step(&self, fence: Revision, in_order: bool) -> AgentStep {
-        let (world, has_data) = (self.world, self.local.engine == EngineKind::Driver);
-        match (self.agent_state.promise.as_ref().filter(|it| it.fence == fence), world.run) {
+        let world = self.world;
+        let has_data = self.local.engine == EngineKind::Driver;
+        let stored_promise =
+            self.agent_state.promise.as_ref().filter(|promise| promise.fence == fence);
+        let has_just_resigned = |promise: &FencePromise| {
+            promise.proof == FenceAckKind::Resigned
+                && self.directive_age < STAY_DOWN_AFTER_RESIGNING
+        };
+        match (stored_promise, world.run) {
             (None, ServerRunState::Down) => {
                 // A clean step-down also needs the kernel's confirmation. Nothing else can prove
                 // that an arbitrary program has left no process behind.
@@ -282,12 +291,8 @@ impl StepInputs<'_> {
             }
             (None, ServerRunState::Primary) if in_order => AgentStep::ShutDown,
             (None, _) | (_, ServerRunState::Primary) => AgentStep::Kill,
-            (Some(it), _)
-                if !has_data
-                    || it.proof == FenceAckKind::Resigned
-                        && self.directive_age < STAY_DOWN_AFTER_RESIGNING =>
-            {
-                self.acknowledge_fence_step(it.clone()).unwrap_or(AgentStep::Rest)
+            (Some(promise), _) if !has_data || has_just_resigned(promise) => {
+                self.acknowledge_fence_step(promise.clone()).unwrap_or(AgentStep::Rest)
             }
             // The former primary restarts as a standby, and competes by its position like any other
             // candidate (the restarted primary ranking rule, N4), because it may have lost its
@@ -301,11 +306,13 @@ impl StepInputs<'_> {
     /// time, even if it appeared to fail. After such a call, only killing the server proves that it
     /// is not a primary.
     fn is_promotion_unsent(&self) -> bool {
-        let (epoch, calls) = (self.agent_state.directive_number().epoch, self.promote_calls);
+        let epoch = self.agent_state.directive_number().epoch;
+        let calls = self.promote_calls;
         let is_unsent = calls.epoch == epoch
             && (calls.count == 0 || leaves_out(Mutant::KillsPromotingCandidate))
             && !leaves_out(Mutant::SparesUntold);
-        (self.agent_state.led < epoch || is_unsent) && !leaves_out(Mutant::SparesCandidate)
+        let is_grant_unrecorded = self.agent_state.led < epoch;
+        (is_grant_unrecorded || is_unsent) && !leaves_out(Mutant::SparesCandidate)
     }
 
     /// Returns the next step toward getting this fence acknowledgement into the Raft log: first

@@ -136,60 +136,37 @@ pub fn build_instruction(
     instance: &InstanceName,
     session: SessionId,
 ) -> Option<Instruction> {
-    let (service, role) = (rows.service.as_ref()?, rows.role.as_ref()?);
-    let declared = service.spec.instances.iter().any(|one| one.name == *instance);
-    let row = role.instances.get(instance).filter(|_| declared)?;
+    let service = rows.service.as_ref()?;
+    let role = rows.role.as_ref()?;
+    let is_declared = service.spec.instances.iter().any(|declared| declared.name == *instance);
+    let row = role.instances.get(instance).filter(|_| is_declared)?;
     // Send the lease only to the session that owns it. Renewing another session's lease would be
     // useless, and a lease that has ended must not be renewed.
     let lease = role.lease.as_ref().filter(|lease| lease.session == session);
-    let holds = role.holder.as_ref() == Some(instance);
-    let newest = rows.operation.as_ref().filter(|(_, row)| is_announced_switchover(row, role));
+    let is_primary = role.holder.as_ref() == Some(instance);
+    let switchover = rows.operation.as_ref().filter(|(_, row)| is_announced_switchover(row, role));
     let maintenance = rows.maintenance.as_deref();
-    let work = maintenance.and_then(|row| row.task_for(instance, role));
-    let mut settings = maintenance.map(|row| &row.settings).map(|settings| InstructedSettings {
-        parameters: settings.parameters_of(instance),
-        access: settings.access.clone(),
-        ident: settings.ident.clone().unwrap_or_default(),
-        clone_sources: settings.clone_sources().filter(|one| *one != instance).cloned().collect(),
-    });
-    let cutover = rows.cutover.as_deref();
-    if let Some(settings) =
-        settings.as_mut().filter(|_| cutover.is_some_and(|it| it.pauses_replay_of(instance)))
-    {
-        // Use PostgreSQL's maximum delay, so that the standby does not replay past the restore's
-        // target time while it is being copied.
-        settings.parameters.insert("recovery_min_apply_delay".to_owned(), i32::MAX.to_string());
-    }
+    let task = maintenance.and_then(|row| row.task_for(instance, role));
+    let settings = instructed_settings(rows, instance);
     let extras = (rows.feature_level >= SERVICE_EXTRAS_LEVEL)
         .then(|| rows.extras.clone().unwrap_or_default());
-    let names =
-        extras.as_ref().map(|extras| extras.stream_names(rows.read_at.0, &service.spec, role));
+    let extras = extras.as_deref();
+    let (incarnation, _) = rows.read_at;
+    let stream_names = extras.map(|extras| extras.stream_names(incarnation, &service.spec, role));
+    let permit = maintenance.and_then(|row| row.permit.as_ref());
     let is_permitted =
-        |id| maintenance.and_then(|row| row.permit.as_ref()).is_some_and(|it| it.id == id);
-    let rest = idle_polling_interval(rows, &service.spec, role, holds);
+        |step| rows.feature_level < PERMITS_LEVEL || permit.is_some_and(|permit| permit.id == step);
+    let drill = rows.drill.as_ref().filter(|_| role.fence.is_none());
+    let idle_interval = idle_polling_interval(rows, &service.spec, role, is_primary);
     Some(Instruction {
-        cutover: cutover.map(|row| CutoverOrder {
-            history: extras.as_ref().and_then(|it| it.restore_history_of(row.id)),
-            backup: extras.as_ref().and_then(|it| it.restore_backup_of(row.id)).map(str::to_owned),
-            prepares_standbys: rows.feature_level >= RELAYS_LEVEL
-                && extras.as_ref().is_some_and(|it| {
-                    role.instances.keys().all(|one| it.agent_supports_level(one, RELAYS_LEVEL))
-                }),
-            had_primary: (rows.feature_level >= EVIDENCE_LEVEL).then(|| {
-                row.epoch != Epoch::NONE && row.epoch.incarnation == rows.read_at.0.counter
-            }),
-            ..row.order_for(instance)
-        }),
-        stream_names: names.unwrap_or_default(),
-        must_repeat_start: extras
-            .as_ref()
-            .is_some_and(|extras| !extras.supports_tagged_streams(instance)),
-        is_rpo_lifted: extras.as_ref().is_some_and(|extras| extras.rpo_lifted.is_some()),
+        cutover: cutover_order(rows, role, extras, instance),
+        stream_names: stream_names.unwrap_or_default(),
+        must_repeat_start: extras.is_some_and(|extras| !extras.supports_tagged_streams(instance)),
+        is_rpo_lifted: extras.is_some_and(|extras| extras.rpo_lifted.is_some()),
         is_kept_down: extras
-            .as_ref()
-            .is_some_and(|it| it.is_stopped_by_drill(&service.spec, role, instance)),
-        outside: extras.as_ref().and_then(|it| Some(it.outside.as_ref()?.agent_instruction())),
-        lineage: extras.as_ref().and_then(|it| it.lineage.clone()).unwrap_or_default(),
+            .is_some_and(|extras| extras.is_stopped_by_drill(&service.spec, role, instance)),
+        outside: extras.and_then(|extras| Some(extras.outside.as_ref()?.agent_instruction())),
+        lineage: extras.and_then(|extras| extras.lineage.clone()).unwrap_or_default(),
         relays: cascading_upstreams(rows, &service.spec, role),
         has_differences: rows.verifications.iter().any(|(_, row)| !row.known.is_empty()),
         backups_suspect_until: backups_suspect_until(rows),
@@ -199,10 +176,12 @@ pub fn build_instruction(
         holder: role.holder.clone(),
         sync_set: role.set.clone(),
         is_sync_set_covered: role.is_covered(),
-        lease_revision: lease.filter(|_| holds).map_or(Revision(0), |lease| lease.lease_revision),
+        lease_revision: lease
+            .filter(|_| is_primary)
+            .map_or(Revision(0), |lease| lease.lease_revision),
         paused: role.pause_for_agents(rows.feature_level),
         fence: role.fence.as_ref().map(|fence| fence.fence),
-        switchover_to_prepare: newest.filter(|_| holds).map(|(id, _)| *id),
+        switchover_to_prepare: switchover.filter(|_| is_primary).map(|(id, _)| *id),
         is_expected_primary: predicted_primary(&service.spec, role) == Some(instance),
         promoted: role.promoted.is_some(),
         routes_open: role.routes_open,
@@ -210,22 +189,64 @@ pub fn build_instruction(
         spec: service.spec.clone(),
         policy_revision: service.changed,
         settings,
-        maintenance_task: work.map(|work| (work.id, work.kind)),
-        has_permit: work.is_some_and(|work| work.needs_permit()),
+        maintenance_task: task.map(|task| (task.id, task.kind)),
+        has_permit: task.is_some_and(|task| task.needs_permit()),
         site: rows.site.clone(),
-        verify: verification_to_run(rows, &service.spec.name, role).filter(|_| holds),
-        data_difference: describe_data_difference(rows, &service.spec.name, instance, holds),
-        idle_polling_interval_ms: rest.map_or(0, Micros::as_ms),
-        renews_rarely: rest == Some(STANDBY_IDLE_INTERVAL)
+        verify: verification_to_run(rows, &service.spec.name, role).filter(|_| is_primary),
+        data_difference: describe_data_difference(rows, &service.spec.name, instance, is_primary),
+        idle_polling_interval_ms: idle_interval.map_or(0, Micros::as_ms),
+        renews_rarely: idle_interval == Some(STANDBY_IDLE_INTERVAL)
             && rows.feature_level >= STANDBY_KEEPALIVE_LEVEL,
-        compares_clocks_rarely: rest == Some(PRIMARY_IDLE_INTERVAL)
+        compares_clocks_rarely: idle_interval == Some(PRIMARY_IDLE_INTERVAL)
             && (!role.may_rely_on_expiry(&service.spec) || leaves_out(Mutant::ClockComparedOften)),
-        drill_fault: rows
-            .drill
-            .as_ref()
-            .filter(|_| role.fence.is_none())
+        drill_fault: drill
             .and_then(|row| row.fault_for(instance, role.epoch))
-            .filter(|(step, _)| rows.feature_level < PERMITS_LEVEL || is_permitted(*step)),
+            .filter(|(step, _)| is_permitted(*step)),
+    })
+}
+
+/// Returns the PostgreSQL settings for `instance`, or `None` if the service has no maintenance row.
+fn instructed_settings(
+    rows: &InstructionRows,
+    instance: &InstanceName,
+) -> Option<InstructedSettings> {
+    let declared = &rows.maintenance.as_ref()?.settings;
+    let mut settings = InstructedSettings {
+        parameters: declared.parameters_of(instance),
+        access: declared.access.clone(),
+        ident: declared.ident.clone().unwrap_or_default(),
+        clone_sources: declared.clone_sources().filter(|name| *name != instance).cloned().collect(),
+    };
+    if rows.cutover.as_ref().is_some_and(|cutover| cutover.pauses_replay_of(instance)) {
+        // Use PostgreSQL's maximum delay, so that the standby does not replay past the restore's
+        // target time while it is being copied.
+        settings.parameters.insert("recovery_min_apply_delay".to_owned(), i32::MAX.to_string());
+    }
+    Some(settings)
+}
+
+/// Returns what `instance` must do for the service's newest cutover, if there is a cutover.
+/// `extras` is `None` below the feature level that introduced them.
+fn cutover_order(
+    rows: &InstructionRows,
+    role: &ServiceRole,
+    extras: Option<&ServiceExtras>,
+    instance: &InstanceName,
+) -> Option<CutoverOrder> {
+    let cutover = rows.cutover.as_deref()?;
+    let (incarnation, _) = rows.read_at;
+    let all_agents_support_relays = |extras: &ServiceExtras| {
+        role.instances.keys().all(|name| extras.agent_supports_level(name, RELAYS_LEVEL))
+    };
+    let had_primary =
+        cutover.epoch != Epoch::NONE && cutover.epoch.incarnation == incarnation.counter;
+    Some(CutoverOrder {
+        history: extras.and_then(|extras| extras.restore_history_of(cutover.id)),
+        backup: extras.and_then(|extras| extras.restore_backup_of(cutover.id)).map(str::to_owned),
+        prepares_standbys: rows.feature_level >= RELAYS_LEVEL
+            && extras.is_some_and(all_agents_support_relays),
+        had_primary: (rows.feature_level >= EVIDENCE_LEVEL).then_some(had_primary),
+        ..cutover.order_for(instance)
     })
 }
 
@@ -239,15 +260,17 @@ fn cascading_upstreams(
     spec: &ServiceSpec,
     role: &ServiceRole,
 ) -> BTreeMap<InstanceName, InstanceName> {
-    let chains = RelayTopology::of(spec, role, rows.extras.as_deref(), rows.maintenance.as_deref());
-    let mut streams = chains.map(RelayTopology::relay_by_standby).unwrap_or_default();
-    let announced = rows.operation.as_ref().filter(|(_, row)| row.phase.is_before_fence());
-    if let Some(candidate) = announced
-        .and_then(|(_, row)| row.kind.requested_candidate().filter(|_| row.kind.is_planned()))
+    let topology =
+        RelayTopology::of(spec, role, rows.extras.as_deref(), rows.maintenance.as_deref());
+    let mut upstreams = topology.map(RelayTopology::relay_by_standby).unwrap_or_default();
+    if let Some((_, operation)) = &rows.operation
+        && operation.phase.is_before_fence()
+        && let Some(candidate) = operation.kind.requested_candidate()
+        && operation.kind.is_planned()
     {
-        streams.remove(candidate);
+        upstreams.remove(candidate);
     }
-    streams
+    upstreams
 }
 
 /// Returns the interval between the agent's reports during idle polling, or `None` if idle polling
@@ -262,46 +285,51 @@ fn idle_polling_interval(
     /// The agents' default for the time that fencing a server takes. If an agent is configured with
     /// more, quorum confirmations (failsafe mode) bridge the difference.
     const FENCE_BUDGET_MS: u64 = 250;
-    let former = rows.extras.iter().flat_map(|row| row.former_names.iter().flatten());
-    let is_busy = role.fence.is_some()
-        || role.engine(spec, rows.feature_level) != crate::spec::EngineKind::Postgres
-        || former.into_iter().any(|(name, _)| role.holder.as_ref() != Some(name))
-        || role.promoted.is_none()
-        || rows.operation.as_ref().is_some_and(|(_, row)| row.phase.is_before_fence())
-        || rows
-            .maintenance
-            .as_ref()
-            .is_some_and(|row| row.running_task().is_some() || row.permit.is_some())
-        || rows.cutover.as_ref().is_some_and(|row| row.stops_writes());
-    if is_busy || rows.feature_level < IDLE_POLLING_LEVEL {
+    if is_service_busy(rows, spec, role) || rows.feature_level < IDLE_POLLING_LEVEL {
         return None;
     }
     let policy = &spec.policy;
     // The lease timing budget (C6) must also be met with the longer renewal interval.
-    let ask = TtlRequest {
+    let ttl_request = TtlRequest {
         ttl_ms: policy.ttl_ms,
         renew_interval_ms: PRIMARY_IDLE_INTERVAL.saturating_add(LATE_QUERY_GRACE).as_ms(),
         fence_budget_ms: FENCE_BUDGET_MS + RENEWAL_BATCH_DELAY.as_ms(),
     };
-    let fits = rows.timing.is_some_and(|timing| timing.allows(&ask));
+    let fits_budget = rows.timing.is_some_and(|timing| timing.allows(&ttl_request));
     // An agent in another region could not answer the leader's wake-up call in time.
     let is_near = rows.timing.is_some_and(|timing| timing.round_ms <= Timing::LAN.round_ms)
         && spec.instances.windows(2).all(|two| two[0].locality.region == two[1].locality.region);
     // A primary that cannot use quorum confirmations (failsafe mode) must keep renewing often. The
     // lease is then its only permission to accept writes, and the WAL positions in its renewals
     // bound the data loss.
-    let certifies = policy.mode == ReplicationMode::Quorum
+    let can_use_failsafe = policy.mode == ReplicationMode::Quorum
         && policy.on_coordinator_loss == CoordinatorLoss::Hold
         && role.set.as_ref().is_some_and(|set| !set.is_degraded());
     // The lease must outlast any stall of the host that the policy tolerates without a failover.
     let has_lease_margin = 2 * policy.detection.silent_host_ms <= policy.ttl_ms;
-    Some(match (fits && is_near && rows.site.is_none(), is_primary) {
+    let allows_long_interval = fits_budget && is_near && rows.site.is_none();
+    Some(match (allows_long_interval, is_primary) {
         // A standby that can be a witness reports at every tick. Under the witness fencing rule
         // (K8), a failover's wait begins only when the witness's last position is reported.
         (true, false) if !policy.uses_witness_failsafe() => STANDBY_IDLE_INTERVAL,
-        (true, true) if certifies && has_lease_margin => PRIMARY_IDLE_INTERVAL,
+        (true, true) if can_use_failsafe && has_lease_margin => PRIMARY_IDLE_INTERVAL,
         _ => TICK_INTERVAL,
     })
+}
+
+/// Returns true if the service's engine, or a change that is in progress, rules out idle polling.
+fn is_service_busy(rows: &InstructionRows, spec: &ServiceSpec, role: &ServiceRole) -> bool {
+    let mut former_names = rows.extras.iter().flat_map(|row| row.former_names.iter().flatten());
+    let is_in_progress = |maintenance: &Maintenance| {
+        maintenance.running_task().is_some() || maintenance.permit.is_some()
+    };
+    role.fence.is_some()
+        || role.engine(spec, rows.feature_level) != crate::spec::EngineKind::Postgres
+        || former_names.any(|(name, _)| role.holder.as_ref() != Some(name))
+        || role.promoted.is_none()
+        || rows.operation.as_ref().is_some_and(|(_, row)| row.phase.is_before_fence())
+        || rows.maintenance.as_deref().is_some_and(is_in_progress)
+        || rows.cutover.as_ref().is_some_and(|row| row.stops_writes())
 }
 
 /// Returns the data verification that the primary should run, if any. The verification is withdrawn
@@ -312,10 +340,12 @@ fn verification_to_run(
     role: &ServiceRole,
 ) -> Option<VerifyOrder> {
     let (subject, row) = rows.verifications.iter().find(|(_, row)| {
-        row.end.is_none() && (&row.site, row.epoch) == (service, role.epoch) && role.fence.is_none()
+        let is_for_current_primary = row.site == *service && row.epoch == role.epoch;
+        row.end.is_none() && is_for_current_primary && role.fence.is_none()
     })?;
-    let own = rows.maintenance.iter().flat_map(|row| row.settings.instances.values());
-    let per_instance_parameters = own.flat_map(|one| one.parameters.keys().cloned()).collect();
+    let overrides = rows.maintenance.iter().flat_map(|row| row.settings.instances.values());
+    let per_instance_parameters =
+        overrides.flat_map(|settings| settings.parameters.keys().cloned()).collect();
     let other_site = row.other_site.as_ref().map(ToString::to_string).unwrap_or_default();
     Some(VerifyOrder {
         id: row.id,
@@ -344,8 +374,9 @@ fn describe_data_difference(
     rows.verifications.iter().find_map(|(subject, row)| {
         let is_mine =
             |at: &str| if subject == service { at == instance.as_str() } else { is_primary };
-        let first = row.known.iter().find(|it| is_mine(&it.at))?;
-        let (object, repair) = (&first.object, row.repair_advice(subject, first));
+        let first = row.known.iter().find(|difference| is_mine(&difference.at))?;
+        let object = &first.object;
+        let repair = row.repair_advice(subject, first);
         Some(reason!(data_differs, object, repair, subject).to_string())
     })
 }

@@ -104,8 +104,9 @@ pub struct ExternalSourceTracker {
 /// (O1) forbids streaming in that case.
 fn matches_sync_standby_names(sync_names: &str, stream: &str) -> bool {
     let words = sync_names.split(|c: char| c.is_whitespace() || ",()".contains(c));
-    words.map(|it| it.trim_matches('"')).any(|it| it == "*" || it.eq_ignore_ascii_case(stream))
-        && !leaves_out(Mutant::SourceNeverWaits)
+    let mut names = words.map(|word| word.trim_matches('"'));
+    let is_match = names.any(|name| name == "*" || name.eq_ignore_ascii_case(stream));
+    is_match && !leaves_out(Mutant::SourceNeverWaits)
 }
 
 impl SourceProbeRound {
@@ -144,10 +145,13 @@ impl SourceProbeRound {
     /// explanation for operators if there is no such host, or if its timeline is older than the
     /// copy's.
     fn find_primary(&self, copy: LocalSourceCopy<'_>) -> Result<(&String, Position, &str), String> {
-        let own = || {
-            self.writable_hosts().filter(|it| copy.system_id.is_none_or(|system| system == it.1))
+        let candidates = || {
+            self.writable_hosts().filter(|(_, system_id, ..)| {
+                copy.system_id.is_none_or(|copy_id| copy_id == *system_id)
+            })
         };
-        let Some((address, system, at, names)) = own().max_by_key(|it| it.2.timeline) else {
+        let newest = candidates().max_by_key(|(_, _, wal_end, _)| wal_end.timeline);
+        let Some((address, system_id, wal_end, sync_names)) = newest else {
             return Err(match (self.writable_hosts().next(), self.unclear_host_error()) {
                 (Some((address, ..)), _) => {
                     format!(
@@ -161,24 +165,25 @@ impl SourceProbeRound {
                 (None, None) => "no host in follow.hosts accepts writes".to_owned(),
             });
         };
-        let rival =
-            own().find(|it| it.0 != address && (it.1 != system || it.2.timeline == at.timeline));
+        let rival = candidates().find(|&(other_address, other_system_id, other_wal_end, _)| {
+            let is_on_same_timeline = other_wal_end.timeline == wal_end.timeline;
+            other_address != address && (other_system_id != system_id || is_on_same_timeline)
+        });
         if let Some((rival, ..)) = rival {
             return Err(format!(
                 "both {rival} and {address} accept writes, so the agent cannot tell which is the \
                  real primary, and does not switch to either"
             ));
         }
-        match copy
-            .wal_end
-            .filter(|own| own.timeline > at.timeline && !leaves_out(Mutant::SourceIsNewest))
-        {
-            Some(_) => Err(format!(
+        let is_on_older_timeline =
+            copy.wal_end.is_some_and(|copy_end| copy_end.timeline > wal_end.timeline);
+        if is_on_older_timeline && !leaves_out(Mutant::SourceIsNewest) {
+            return Err(format!(
                 "{address} accepts writes, but on an older timeline than this standby's, so it may \
                  be a former primary; not following it"
-            )),
-            None => Ok((address, at, names)),
+            ));
         }
+        Ok((address, wal_end, sync_names))
     }
 }
 
@@ -186,7 +191,7 @@ impl ExternalSourceTracker {
     /// Records a round of probes, and updates the end of the source's WAL and the local standby's
     /// lag.
     pub fn record_probe_round(&mut self, round: SourceProbeRound, copy: LocalSourceCopy<'_>) {
-        let ends = round.hosts.iter().filter_map(|(_, host)| match host {
+        let probed_ends = round.hosts.iter().filter_map(|(_, host)| match host {
             SourceHostStatus::Answers { system_id, wal_end, .. }
                 if copy.system_id == Some(*system_id) =>
             {
@@ -194,14 +199,15 @@ impl ExternalSourceTracker {
             }
             _ => None,
         });
-        let primary = round.find_primary(copy).ok().map(|(_, wal_end, _)| wal_end);
+        let primary_end = round.find_primary(copy).ok().map(|(_, wal_end, _)| wal_end);
+        let furthest_end =
+            probed_ends.chain(self.source_wal_end).max_by_key(Position::external_sort_key);
         // The primary's position replaces any position seen earlier, which may belong to an
         // abandoned history.
-        self.source_wal_end =
-            primary.or(ends.chain(self.source_wal_end).max_by_key(Position::external_sort_key));
+        self.source_wal_end = primary_end.or(furthest_end);
         self.record_received_wal(copy.wal_end);
-        self.next_catch_up_target =
-            self.next_catch_up_target.or(primary.map(|wal_end| (wal_end, round.started_at)));
+        let new_target = primary_end.map(|wal_end| (wal_end, round.started_at));
+        self.next_catch_up_target = self.next_catch_up_target.or(new_target);
         self.record_received_wal(copy.wal_end);
         self.track_source_downtime(&round);
         self.last_round = Some(round);
@@ -232,11 +238,12 @@ impl ExternalSourceTracker {
     /// Records that the local standby has received WAL up to `own`, which may advance the instant
     /// up to which it has all of the source's commits.
     pub fn record_received_wal(&mut self, own: Option<Position>) {
-        let has = |(at, _): &mut (Position, _)| {
-            own.is_some_and(|it| it.external_sort_key() >= at.external_sort_key())
+        let is_reached = |(target, _): &mut (Position, _)| {
+            own.is_some_and(|received| received.external_sort_key() >= target.external_sort_key())
         };
-        self.caught_up_to =
-            self.next_catch_up_target.take_if(has).map(|(_, asked)| asked).or(self.caught_up_to);
+        if let Some((_, probed_at)) = self.next_catch_up_target.take_if(is_reached) {
+            self.caught_up_to = Some(probed_at);
+        }
     }
 
     /// Decides whether and from where the local standby should stream. `begun` is the id of the
@@ -252,16 +259,16 @@ impl ExternalSourceTracker {
         // count as stopped.
         let has_stopped =
             round.writable_hosts().next().is_none() && round.unclear_host_error().is_none();
-        if begun.is_some() && round.takeover == begun && has_stopped {
+        let is_probed_for_takeover = begun.is_some() && round.takeover == begun;
+        if is_probed_for_takeover && has_stopped {
             return (ExternalFollowAction::End, None);
         }
+        let would_wait_for_copy = |sync_names| {
+            let stream_name = FollowPolicy::replication_name(copy.instance_name);
+            matches_sync_standby_names(sync_names, &stream_name)
+        };
         match round.find_primary(copy) {
-            Ok((address, _, names))
-                if matches_sync_standby_names(
-                    names,
-                    &FollowPolicy::replication_name(copy.instance_name),
-                ) =>
-            {
+            Ok((address, _, names)) if would_wait_for_copy(names) => {
                 let why = format!(
                     "{address} would treat this instance as a synchronous standby, so the agent \
                      does not stream. List only the source's own standbys in its \
@@ -281,21 +288,20 @@ impl ExternalSourceTracker {
     /// has detached and replayed all of it.
     pub fn report(&self, replayed: Option<Position>, now: ClockReading) -> Option<SourceReport> {
         let round = self.last_round.as_ref()?;
-        let end = self.last_record.filter(|(of, _)| Some(*of) == replayed);
+        let final_record = self.last_record.filter(|(position, _)| Some(*position) == replayed);
+        let newest_writable =
+            round.writable_hosts().max_by_key(|(_, _, wal_end, _)| wal_end.timeline);
         let silent = round.hosts.iter().filter(|(_, host)| *host == SourceHostStatus::Silent);
         Some(SourceReport {
             probed_for_takeover: round.takeover,
             probe_age_ms: now.since(round.started_at).as_ms(),
-            writable_host: round
-                .writable_hosts()
-                .max_by_key(|it| it.2.timeline)
-                .map(|it| it.0.clone()),
+            writable_host: newest_writable.map(|(address, ..)| address.clone()),
             maybe_writable_reason: round.unclear_host_error(),
             unreachable_hosts: silent.map(|(address, _)| address.clone()).collect(),
             furthest_position: self.source_wal_end,
             lag_ms: self.caught_up_to.map(|at| now.since(at).as_ms()),
-            final_position: end.map(|(at, _)| at),
-            ends_with_shutdown: end.is_some_and(|(_, is_shut_down)| is_shut_down),
+            final_position: final_record.map(|(position, _)| position),
+            ends_with_shutdown: final_record.is_some_and(|(_, is_shut_down)| is_shut_down),
             stayed_down: self.observed_until.is_some() || leaves_out(Mutant::SourceStayedDown),
             passwords_checksum: round.passwords_checksum,
         })

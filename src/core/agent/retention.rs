@@ -86,6 +86,14 @@ pub struct RetainingSlot {
     pub retained_bytes: u64,
 }
 
+impl RetainingSlot {
+    /// Returns true if dropping the slot would free `min_bytes`, and at least one WAL segment,
+    /// while `kept_bytes` of WAL remain for other reasons.
+    fn frees_at_least(&self, min_bytes: u64, kept_bytes: u64) -> bool {
+        self.retained_bytes.saturating_sub(kept_bytes) >= min_bytes.max(SEGMENT_BYTES)
+    }
+}
+
 /// How much WAL a server retains, for each replication slot and for other reasons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalRetention {
@@ -130,7 +138,8 @@ impl RetentionMonitor {
     /// Returns the message of the `slot_fills_disk` condition, or `None` if that condition does not
     /// apply.
     pub fn condition_message(&self) -> Option<String> {
-        self.warning.clone().or_else(|| self.last_dropped.as_ref().map(|it| it.detail.clone()))
+        let dropped_detail = || self.last_dropped.as_ref().map(|dropped| dropped.detail.clone());
+        self.warning.clone().or_else(dropped_detail)
     }
 
     /// Returns the slots that should be dropped now, and updates the warning about a slot that is
@@ -143,37 +152,41 @@ impl RetentionMonitor {
     ) -> Vec<RetainingSlot> {
         let WalRetention { slots, baseline_bytes } = retention;
         self.last_active_at.retain(|_, at| now.since(*at) < RECONNECTS_WITHIN);
-        let streams = slots.iter().filter(|it| it.purpose == SlotPurpose::Standby && it.is_active);
-        self.last_active_at.extend(streams.map(|it| (it.name.clone(), now)));
-        self.last_dropped.take_if(|it| {
-            let is_back = |one: &RetainingSlot| {
-                it.names.contains(&one.name) && one.retained_bytes < baseline_bytes + SEGMENT_BYTES
+        let streaming_slots =
+            slots.iter().filter(|slot| slot.purpose == SlotPurpose::Standby && slot.is_active);
+        self.last_active_at.extend(streaming_slots.map(|slot| (slot.name.clone(), now)));
+        self.last_dropped.take_if(|dropped| {
+            let has_caught_up = |slot: &RetainingSlot| {
+                dropped.names.contains(&slot.name)
+                    && slot.retained_bytes < baseline_bytes + SEGMENT_BYTES
             };
-            now.since(it.at) >= REPORTED_FOR || slots.iter().any(is_back)
+            now.since(dropped.at) >= REPORTED_FOR || slots.iter().any(has_caught_up)
         });
 
-        let may_drop = |it: &RetainingSlot| {
-            it.purpose != SlotPurpose::Other
-                && !it.is_active
-                && !self.last_active_at.contains_key(&it.name)
+        let largest = slots.iter().max_by_key(|slot| (slot.retained_bytes, !self.may_drop(slot)));
+        let fills_disk = |slot: &&RetainingSlot| {
+            space.is_low() && slot.frees_at_least(space.free / 4, *baseline_bytes)
         };
-        let frees = |it: &RetainingSlot, beyond: u64, least: u64| {
-            it.retained_bytes.saturating_sub(beyond) >= least.max(SEGMENT_BYTES)
-        };
-        let most = slots.iter().max_by_key(|it| (it.retained_bytes, !may_drop(it)));
-        let most = most.filter(|it| space.is_low() && frees(it, *baseline_bytes, space.free / 4));
-        let warning = most.map(|it| format_slot_warning(it, may_drop(it), space));
+        let warning = largest
+            .filter(fills_disk)
+            .map(|slot| format_slot_warning(slot, self.may_drop(slot), space));
 
         // A slot is dropped only if that would free at least as much space as is free now. So even
         // on a disk that is always nearly full, a slot may use half of the space that was free.
-        let stays = slots.iter().filter(|it| !may_drop(it)).map(|it| it.retained_bytes);
-        let stays = stays.fold(*baseline_bytes, u64::max);
-        let goes = |it: &&RetainingSlot| {
-            space.free < space.reserve_bytes() && may_drop(it) && frees(it, stays, space.free)
+        let kept_slots = slots.iter().filter(|slot| !self.may_drop(slot));
+        let kept_bytes = kept_slots.map(|slot| slot.retained_bytes).fold(*baseline_bytes, u64::max);
+        let is_below_reserve = space.free < space.reserve_bytes();
+        let must_drop = |slot: &&RetainingSlot| {
+            is_below_reserve && self.may_drop(slot) && slot.frees_at_least(space.free, kept_bytes)
         };
-        let going = slots.iter().filter(goes).cloned().collect();
+        let slots_to_drop = slots.iter().filter(must_drop).cloned().collect();
         self.warning = warning;
-        going
+        slots_to_drop
+    }
+
+    fn may_drop(&self, slot: &RetainingSlot) -> bool {
+        let was_recently_active = self.last_active_at.contains_key(&slot.name);
+        slot.purpose != SlotPurpose::Other && !slot.is_active && !was_recently_active
     }
 
     /// Records that the slots in `gone` have been dropped. Returns a message for operators, or
@@ -184,8 +197,8 @@ impl RetentionMonitor {
         space: DiskSpace,
         now: ClockReading,
     ) -> Option<String> {
-        let most = gone.iter().max_by_key(|it| it.retained_bytes)?;
-        let then = match most.purpose {
+        let largest = gone.iter().max_by_key(|slot| slot.retained_bytes)?;
+        let consequence = match largest.purpose {
             SlotPurpose::Site => "the other site will have to load this site's data again",
             SlotPurpose::Upgrade => "the upgrade is aborted",
             SlotPurpose::Standby | SlotPurpose::Other => {
@@ -198,11 +211,11 @@ impl RetentionMonitor {
         };
         let detail = format!(
             "the agent dropped replication slot {}{more} because only {} MiB were left on the \
-             disk: {then}. A larger disk keeps WAL for longer",
-            most.name,
+             disk: {consequence}. A larger disk keeps WAL for longer",
+            largest.name,
             space.free >> 20
         );
-        let names = gone.iter().map(|it| it.name.clone()).collect();
+        let names = gone.iter().map(|slot| slot.name.clone()).collect();
         self.warning = None;
         self.last_dropped = Some(DroppedSlots { at: now, names, detail: detail.clone() });
         Some(detail)
@@ -228,7 +241,9 @@ fn format_slot_warning(slot: &RetainingSlot, may_drop: bool, space: DiskSpace) -
              max_slot_wal_keep_size"
         }
     };
-    let (name, kept, free) = (&slot.name, slot.retained_bytes >> 20, space.free >> 20);
+    let name = &slot.name;
+    let kept = slot.retained_bytes >> 20;
+    let free = space.free >> 20;
     format!(
         "replication slot {name} keeps {kept} MiB of WAL, and {free} MiB are left on the disk: \
          {advice}"

@@ -45,9 +45,10 @@ fn evaluate_lock_proof(
     own: &FencerLockRecord,
     last: Option<TerminationProof>,
 ) -> TerminationProof {
-    let is_same_lock = previous
-        .is_some_and(|it| *it == FencerLockRecord { fencer: it.fencer, ..own.clone() })
-        || leaves_out(Mutant::SameLock);
+    let matches_own_lock = |record: &FencerLockRecord| {
+        *record == FencerLockRecord { fencer: record.fencer, ..own.clone() }
+    };
+    let is_same_lock = previous.is_some_and(matches_own_lock) || leaves_out(Mutant::SameLock);
     let has_doubt = last == Some(TerminationProof::Weak) && !leaves_out(Mutant::DoubtPassesOn);
     if is_same_lock && !has_doubt { TerminationProof::Namespace } else { TerminationProof::Weak }
 }
@@ -64,16 +65,20 @@ pub(crate) fn record_predecessor_exit(dir: &Path, lock: &File, fencer: Nonce) ->
         device: file.dev(),
         inode: file.ino(),
     };
-    let last = receipt::read_stop_record(dir).map_err(io::Error::other)?;
+    let last_stop = receipt::read_stop_record(dir).map_err(io::Error::other)?;
     // If the previous fencer was launched by an agent instead of as a container, its programs did
     // not inherit the lock, so acquiring the lock proves nothing.
-    let launched = disk::read_init_record(dir)?.map(|it| it.fencer);
-    let previous = two_slot::read(dir, RECORD_FILE)?.filter(|_| launched.is_none());
-    let previous: Option<FencerLockRecord> =
-        previous.map(|it| serde_json::from_slice(&it)).transpose()?;
-    let proof = evaluate_lock_proof(previous.as_ref(), &own, last.as_ref().map(|it| it.proof));
-    let predecessor =
-        launched.or(previous.map(|it| it.fencer)).or(last.as_ref().map(|it| it.fencer));
+    let launched_fencer = disk::read_init_record(dir)?.map(|record| record.fencer);
+    let previous_json = two_slot::read(dir, RECORD_FILE)?;
+    let previous: Option<FencerLockRecord> = match previous_json {
+        Some(json) if launched_fencer.is_none() => Some(serde_json::from_slice(&json)?),
+        _ => None,
+    };
+    let last_proof = last_stop.as_ref().map(|stop| stop.proof);
+    let proof = evaluate_lock_proof(previous.as_ref(), &own, last_proof);
+    let container_fencer = previous.map(|record| record.fencer);
+    let last_stop_fencer = last_stop.as_ref().map(|stop| stop.fencer);
+    let predecessor = launched_fencer.or(container_fencer).or(last_stop_fencer);
     if let Some(predecessor) = predecessor {
         if proof == TerminationProof::Weak {
             eprintln!(
@@ -82,12 +87,17 @@ pub(crate) fn record_predecessor_exit(dir: &Path, lock: &File, fencer: Nonce) ->
                  has stopped"
             );
         }
-        if last.as_ref().is_none_or(|it| (it.fencer, it.proof) != (predecessor, proof)) {
-            receipt::write(dir, &predecessor_stop_record(predecessor, proof, &own, last.as_ref()))?;
+        let is_recorded = last_stop_fencer == Some(predecessor) && last_proof == Some(proof);
+        if !is_recorded {
+            let record = predecessor_stop_record(predecessor, proof, &own, last_stop.as_ref());
+            receipt::write(dir, &record)?;
         }
     }
     two_slot::write(dir, RECORD_FILE, &wire::encode_line(&own))?;
-    launched.map_or(Ok(()), |_| disk::remove_init_record(dir))
+    if launched_fencer.is_some() {
+        disk::remove_init_record(dir)?;
+    }
+    Ok(())
 }
 
 fn predecessor_stop_record(
@@ -96,10 +106,10 @@ fn predecessor_stop_record(
     own: &FencerLockRecord,
     last: Option<&StopRecord>,
 ) -> StopRecord {
-    let (epoch, number) = last.map(|it| (it.epoch, it.number)).unwrap_or_default();
+    let (epoch, number) = last.map(|stop| (stop.epoch, stop.number)).unwrap_or_default();
     let now = clock::now();
     StopRecord {
-        sequence: last.map_or(0, |it| it.sequence) + 1,
+        sequence: last.map_or(0, |stop| stop.sequence) + 1,
         boot_id: own.boot_id.clone(),
         fencer,
         epoch,

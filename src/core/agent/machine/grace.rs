@@ -127,8 +127,9 @@ impl AgentMachine {
     /// Returns when the newest acknowledged lease renewal was sent, provided that it was sent after
     /// the agent was told to stop.
     fn renewed_since_stop(&self) -> Option<ClockReading> {
-        let (stopped_at, sent) = self.grace.stop_requested_at.zip(self.session()?.renewed_at)?;
-        stopped_at.is_before(sent).then_some(sent)
+        let sent_at = self.session()?.renewed_at?;
+        let stopped_at = self.grace.stop_requested_at?;
+        stopped_at.is_before(sent_at).then_some(sent_at)
     }
 
     /// Returns true if the fencer's deadline may be extended by the grace period. This requires
@@ -142,29 +143,34 @@ impl AgentMachine {
             || self.lease.failsafe.is_limited()
             || self.is_rpo_enforced()
             || !self.local.describe_sync_tampering(&self.view, self.now()).is_empty();
+        let keeps_fencer_armed =
+            self.lease.terms.as_ref().is_some_and(|terms| terms.disarms_for.is_none());
         self.holds_lease()
             && self.local.is_serving_primary()
             && self.view.cutover_halt == HaltLevel::No
-            && self.lease.terms.as_ref().is_some_and(|terms| terms.disarms_for.is_none())
+            && keeps_fencer_armed
             && (!needs_deadline || leaves_out(Mutant::GraceNeedsQuorum))
     }
 
     /// Returns true if the fencer's deadline may be later than the lease or a quorum confirmation
     /// allows, because a grace period is requested or still in effect.
     pub(super) fn may_outlast_lease(&self) -> bool {
+        let fencer_number = self.facts.fencer.deadline_number;
         let is_shortening =
-            self.grace.shortened_deadline.is_some_and(|it| self.facts.fencer.deadline_number < it);
-        self.grace.is_requested
-            || (self.has_long_deadline() || is_shortening)
-                && !leaves_out(Mutant::WeakUntilShortened)
+            self.grace.shortened_deadline.is_some_and(|shortened| fencer_number < shortened);
+        let is_in_effect = || self.has_long_deadline() || is_shortening;
+        self.grace.is_requested || (is_in_effect() && !leaves_out(Mutant::WeakUntilShortened))
     }
 
     fn has_long_deadline(&self) -> bool {
         let terms = self.lease.terms.as_ref();
-        let ttls = self.session().map(|it| it.ttl_ms).into_iter().chain(terms.map(|it| it.ttl_ms));
-        let latest = ttls.max().map(|ttl_ms| self.now().plus(Micros::from_ms(ttl_ms)));
-        terms.is_none_or(|it| it.mode == ReplicationMode::Quorum)
-            && latest.zip(self.facts.fencer.deadline).is_some_and(|(most, it)| most.is_before(it))
+        let session_ttl_ms = self.session().map(|session| session.ttl_ms);
+        let terms_ttl_ms = terms.map(|terms| terms.ttl_ms);
+        let Some(longest_ttl_ms) = session_ttl_ms.max(terms_ttl_ms) else { return false };
+        let latest_expiry = self.now().plus(Micros::from_ms(longest_ttl_ms));
+        let may_be_quorum = terms.is_none_or(|terms| terms.mode == ReplicationMode::Quorum);
+        may_be_quorum
+            && self.facts.fencer.deadline.is_some_and(|deadline| latest_expiry.is_before(deadline))
     }
 
     /// Extends the fencer's deadline by the grace period when the agent is stopping, or ends a
@@ -178,9 +184,12 @@ impl AgentMachine {
             self.grace.stop_requested_at = None;
             self.on_stop_requested();
         }
-        let is_recorded = self.session().is_some_and(|it| it.is_weak_committed);
+        let is_weak_committed = self.session().is_some_and(|session| session.is_weak_committed);
         if !self.grace.is_requested {
-            if is_recorded && self.grace.shortened_deadline.is_none() && self.has_long_deadline() {
+            if is_weak_committed
+                && self.grace.shortened_deadline.is_none()
+                && self.has_long_deadline()
+            {
                 // Under the monotonic deadline rule (F2) the fencer keeps the later of two
                 // deadlines, so the long deadline must be removed first.
                 self.disarm(None);
@@ -190,14 +199,15 @@ impl AgentMachine {
             }
             return;
         }
-        let sent = match leaves_out(Mutant::GraceAfterCommit) {
+        let sent_at = match leaves_out(Mutant::GraceAfterCommit) {
             true => self.grace.stop_requested_at,
-            false => self.renewed_since_stop().filter(|_| is_recorded),
+            false => self.renewed_since_stop().filter(|_| is_weak_committed),
         };
         let is_due = !self.grace.is_given && !self.is_changing_sync_set() && self.allows_grace();
-        if let Some(sent) = sent.filter(|_| is_due) {
+        if is_due && let Some(sent_at) = sent_at {
             self.grace.is_given = true;
-            let arm = self.next_fencer_deadline(sent.plus(self.usable_lease_time(AGENT_GRACE_MS)));
+            let grace_ends_at = sent_at.plus(self.usable_lease_time(AGENT_GRACE_MS));
+            let arm = self.next_fencer_deadline(grace_ends_at);
             self.emit(AgentEffect::Arm(arm));
             self.log(AgentNotice::Grace);
         }

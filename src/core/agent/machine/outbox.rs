@@ -205,26 +205,21 @@ impl AgentMachine {
             generation: self.local.data_generation,
             is_proven: promise.is_proven,
         };
-        let stopped = self.facts.fencer.stopped_at(self.local.last_exit_sequence);
-        let stopped = stopped.filter(|_| promise.proof >= FenceAckKind::Stopped);
-        self.send_request(
-            RequestTopic::Receipt,
-            AgentLogRequest::Receipt(Box::new(receipt), stopped),
-        );
+        let stopped_at = self.facts.fencer.stopped_at(self.local.last_exit_sequence);
+        let stopped_at = stopped_at.filter(|_| promise.proof >= FenceAckKind::Stopped);
+        let request = AgentLogRequest::Receipt(Box::new(receipt), stopped_at);
+        self.send_request(RequestTopic::Receipt, request);
     }
 
     pub(super) fn report_site(&mut self, news: Vec<(RequestTopic, SiteFact)>) {
         let instruction = self.instruction().filter(|_| self.is_ready_site_primary());
-        let Some((role, order)) =
-            instruction.and_then(|it| Some((it.epoch, it.site.as_ref()?.epoch)))
-        else {
-            return;
-        };
+        let Some(instruction) = instruction else { return };
+        let Some(site) = &instruction.site else { return };
+        let role_epoch = instruction.epoch;
+        let site_epoch = site.epoch;
         for (topic, fact) in news {
-            self.send_request(
-                topic,
-                AgentLogRequest::Site(Box::new(SiteReport { role, order, fact })),
-            );
+            let report = SiteReport { role: role_epoch, order: site_epoch, fact };
+            self.send_request(topic, AgentLogRequest::Site(Box::new(report)));
         }
     }
 
@@ -246,11 +241,12 @@ impl AgentMachine {
     /// Sends a request to the coordinators, unless the agent is disconnected or an identical
     /// request was sent recently.
     pub(super) fn send_request(&mut self, topic: RequestTopic, ask: AgentLogRequest) {
-        let (now, outbox) = (self.facts.now, &mut self.outbox);
-        let is_same = |(asked, at): &(AgentLogRequest, ClockReading)| {
-            *asked == ask && now.since(*at) < RESEND_REQUEST_AFTER
+        let now = self.facts.now;
+        let outbox = &mut self.outbox;
+        let is_duplicate = |(pending, sent_at): &(AgentLogRequest, ClockReading)| {
+            *pending == ask && now.since(*sent_at) < RESEND_REQUEST_AFTER
         };
-        if !outbox.is_attached || outbox.pending_requests.get(&topic).is_some_and(is_same) {
+        if !outbox.is_attached || outbox.pending_requests.get(&topic).is_some_and(is_duplicate) {
             return;
         }
         outbox.request_count += 1;
@@ -261,9 +257,10 @@ impl AgentMachine {
     /// Sends a status report to the coordinators if the reporting interval has passed, or if an
     /// urgent change has occurred.
     pub(super) fn send_observation_if_due(&mut self) {
-        let (now, has_polled) = (self.now(), std::mem::take(&mut self.outbox.has_polled));
-        let every = self.observation_interval(has_polled);
-        let is_early = self.outbox.last_report_at.is_some_and(|at| now.since(at) < every);
+        let now = self.now();
+        let has_polled = std::mem::take(&mut self.outbox.has_polled);
+        let interval = self.observation_interval(has_polled);
+        let is_early = self.outbox.last_report_at.is_some_and(|at| now.since(at) < interval);
         // A standby that has just left idle polling briefly waits for a fresh poll of its server.
         // Otherwise the Raft leader would mistake the old result for a current one.
         let awaits_poll = self.local.run_state() == ServerRunState::Standby
@@ -272,29 +269,28 @@ impl AgentMachine {
         if !self.outbox.is_attached || is_early || awaits_poll {
             return;
         }
-        let mut seen = self.local.observation(&self.view, &self.agent_state, now);
-        (seen.last_injected_fault, seen.fencer) =
-            (self.drill.last_completed, self.facts.fencer.guard);
-        seen.fencer.without_agent = self.outcome_without_agent();
+        let mut observation = self.local.observation(&self.view, &self.agent_state, now);
+        observation.last_injected_fault = self.drill.last_completed;
+        observation.fencer = self.facts.fencer.guard;
+        observation.fencer.without_agent = self.outcome_without_agent();
         if self.is_program_standby() {
-            (seen.run_state, seen.was_stopped_cleanly) = (ServerRunState::Standby, false);
+            observation.run_state = ServerRunState::Standby;
+            observation.was_stopped_cleanly = false;
         }
-        seen.source = self.source_report().map(Box::new);
-        if let Some(text) = self
-            .foreign_streams
-            .tampering_message(now)
-            .filter(|_| seen.sync_commit_tampering.is_empty())
+        observation.source = self.source_report().map(Box::new);
+        if let Some(message) = self.foreign_streams.tampering_message(now)
+            && observation.sync_commit_tampering.is_empty()
         {
-            text.clone_into(&mut seen.sync_commit_tampering);
+            message.clone_into(&mut observation.sync_commit_tampering);
         }
         if self.outbox.last_report_at.replace(now).is_none() {
             self.outbox.last_urgent_change_at = now;
         }
         let poll_mode = self.poll_mode();
-        (seen.idle_interval_ms, self.outbox.announced_idle_interval) =
-            (poll_mode.idle_polling_interval_ms(), poll_mode.idle_polling_interval());
+        observation.idle_interval_ms = poll_mode.idle_polling_interval_ms();
+        self.outbox.announced_idle_interval = poll_mode.idle_polling_interval();
         self.emit(AgentEffect::Observe {
-            observation: Box::new(seen),
+            observation: Box::new(observation),
             with_renewal: poll_mode != PollingMode::Busy,
         });
     }
@@ -303,20 +299,20 @@ impl AgentMachine {
     /// right after a poll of the server, and falls back on the main loop's timer if that poll is
     /// late.
     fn observation_interval(&self, has_polled: bool) -> Micros {
-        let (usual, idle_interval) = (
-            self.setup.report_interval,
-            idle_polling::idle_report_interval(self.setup.report_interval),
-        );
-        let is_young = |since| self.now().since(since) < idle_polling::IDLE_AFTER;
-        let stalls = self.local.is_serving_primary()
-            && self.local.logins_failing_since.is_some_and(is_young);
+        let busy_interval = self.setup.report_interval;
+        let idle_interval = idle_polling::idle_report_interval(busy_interval);
+        let is_recent = |since| self.now().since(since) < idle_polling::IDLE_AFTER;
+        let is_stalled = self.local.is_serving_primary()
+            && self.local.logins_failing_since.is_some_and(is_recent);
         match (self.poll_mode(), self.outbox.announced_idle_interval) {
             // Report more often during a stall, because the Raft leader learns the stall's duration
             // from these reports.
-            _ if self.lease.is_renewal_suspended || stalls => Micros(usual.0 / 4),
-            (PollingMode::Busy, _) => usual,
+            _ if self.lease.is_renewal_suspended || is_stalled => Micros(busy_interval.0 / 4),
+            (PollingMode::Busy, _) => busy_interval,
             _ if has_polled => Micros(idle_interval.0 * 7 / 8),
-            (_, Some(rest)) if rest > TICK_INTERVAL => rest.saturating_add(LATE_QUERY_GRACE),
+            (_, Some(announced)) if announced > TICK_INTERVAL => {
+                announced.saturating_add(LATE_QUERY_GRACE)
+            }
             _ => idle_interval.saturating_add(LATE_POLL_WAIT),
         }
     }
@@ -324,45 +320,44 @@ impl AgentMachine {
     /// Updates the local status that health checks read, and triggers a status report to the
     /// coordinators if its summary has changed.
     pub(super) fn update_local_status(&mut self) {
-        let (now, local, is_attached) = (self.now(), &self.local, self.outbox.is_attached);
-        let (run, primary_validity, position) = (
-            local.run_state(),
-            local.advertisable_as_primary(self.lease.advertisement),
-            local.position(),
-        );
-        let (admits_readers, is_streaming) =
-            (local.accepts_clients && run == ServerRunState::Standby, local.is_streaming());
+        let now = self.now();
+        let local = &self.local;
+        let is_attached = self.outbox.is_attached;
+        let run = local.run_state();
+        let primary_validity = local.advertisable_as_primary(self.lease.advertisement);
+        let position = local.position();
+        let admits_readers = local.accepts_clients && run == ServerRunState::Standby;
+        let is_streaming = local.is_streaming();
         // Being connected is not enough: a coordinator that has lost its quorum still accepts the
         // agent's connection, but cannot renew its session.
-        let renewed_until = self.session().and_then(|it| it.heard_until).filter(|_| is_attached);
-        let is_heard = renewed_until.is_some_and(|until| now.is_before(until));
-        let is_steady = self.outbox.read_grace.update(is_streaming, is_heard, now);
-        let hangs = local.conditions.has(ConditionKind::LoginsSlow)
+        let renewed_until =
+            self.session().and_then(|session| session.heard_until).filter(|_| is_attached);
+        let is_session_alive = renewed_until.is_some_and(|until| now.is_before(until));
+        let is_steady = self.outbox.read_grace.update(is_streaming, is_session_alive, now);
+        let is_hung = local.conditions.has(ConditionKind::LoginsSlow)
             && !local.login_probe.is_answered()
             && !local.is_postmaster_active;
-        let is_unfit = hangs || NO_READ_CONDITIONS.iter().any(|it| local.conditions.has(*it));
+        let is_unfit = is_hung || NO_READ_CONDITIONS.iter().any(|kind| local.conditions.has(*kind));
+        let is_answering = local.last_poll.is_some() && local.login_probe.is_answered();
+        let is_sync = run == ServerRunState::Standby
+            && self.instruction().is_some_and(|instruction| instruction.is_sync_standby(self.me()));
+        let read_weight = self.policy().and_then(|policy| policy.read_weights.0.get(self.me()));
+        let conditions = local.conditions.list(now).into_iter();
         let summary = LocalStatusSummary {
             run: if self.is_program_standby() { ServerRunState::Standby } else { run },
             accepts_writes: primary_validity.may_serve(),
             serves_without_lease: primary_validity.may_serve() && !self.view.holds_lease,
             admits_readers,
             is_read_target: admits_readers && is_steady && !is_unfit,
-            is_responsive: self.is_program_standby()
-                || local.last_poll.is_some() && local.login_probe.is_answered(),
+            is_responsive: self.is_program_standby() || is_answering,
             is_streaming,
-            is_sync: run == ServerRunState::Standby
-                && self.instruction().is_some_and(|it| it.is_sync_standby(self.me())),
+            is_sync,
             last_primary_epoch: self.agent_state.led,
             timeline: position.map_or(0, |position| position.timeline),
-            read_weight: self.policy().and_then(|it| it.read_weights.0.get(self.me())).copied(),
+            read_weight: read_weight.copied(),
             activity: local.activity.clone(),
             problem: local.problem.clone(),
-            conditions: local
-                .conditions
-                .list(now)
-                .into_iter()
-                .map(|it| (it.kind, it.detail))
-                .collect(),
+            conditions: conditions.map(|condition| (condition.kind, condition.detail)).collect(),
             is_attached,
             is_armed: self.facts.fencer.is_armed,
             guard: FencerSummary {
@@ -382,14 +377,20 @@ impl AgentMachine {
     /// report, but a primary's agent wakes often enough to notice that its permission to accept
     /// writes is about to expire.
     pub(super) fn schedule_next_iteration(&mut self) {
-        let (now, every) = (self.now(), self.observation_interval(false));
-        let most = if self.is_assigned_primary() || self.poll_mode() == PollingMode::Idle {
+        let now = self.now();
+        let interval = self.observation_interval(false);
+        let poll_mode = self.poll_mode();
+        let max_sleep = if self.is_assigned_primary() || poll_mode == PollingMode::Idle {
             MAX_PRIMARY_TICK_INTERVAL
         } else {
-            every
+            interval
         };
-        let until_due = |at| every.saturating_sub(now.since(at)).min(most);
-        let observed = self.outbox.last_report_at.filter(|_| self.poll_mode() != PollingMode::Busy);
-        self.emit(AgentEffect::Sleep(observed.map_or(BUSY_TICK, until_due)));
+        let sleep = match self.outbox.last_report_at {
+            Some(reported_at) if poll_mode != PollingMode::Busy => {
+                interval.saturating_sub(now.since(reported_at)).min(max_sleep)
+            }
+            _ => BUSY_TICK,
+        };
+        self.emit(AgentEffect::Sleep(sleep));
     }
 }
