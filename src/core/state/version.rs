@@ -13,10 +13,9 @@
 //!    read before the envelope, so an envelope with a different layout is never misread.
 //! 3. **Every binary applies `RaiseFeatureLevel`**, even a binary that is too old for the new
 //!    level. [`super::ReplicatedState::version_barrier`] then reports that the binary is too old,
-//!   and `apply`
-//!    changes nothing more, not even the revision. Rejecting entries that other coordinators apply
-//!    would diverge, and applying them could misread them. The caller must stop the coordinator,
-//!    which continues from its log once it runs the newer binary.
+//!    and `apply` changes nothing more, not even the revision. Rejecting entries that other
+//!    coordinators apply would diverge, and applying them could misread them. The caller must stop
+//!    the coordinator, which continues from its log once it runs the newer binary.
 //! 4. **A snapshot above [`FEATURE_LEVEL`] is not loaded** (`SnapshotError::TooNew`), for the same
 //!    reason.
 //!
